@@ -130,7 +130,11 @@ impl LocalIdentity {
 /// # Errors
 /// Fails if the store cannot be read or written. The call must then be repeated.
 pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
-    if store.meta_get(META_NODE_ID)?.is_none() || is_already_detached_for(store, name)? {
+    if is_already_detached_for(store, name)? {
+        return Ok(());
+    }
+    if store.meta_get(META_NODE_ID)?.is_none() {
+        tracing::warn!("--new-cluster was given, but --dir has no node's data: this node starts empty");
         return Ok(());
     }
     TransactionTable::clear_log(store)?;

@@ -17,7 +17,7 @@ pub enum HealthState {
     /// The node has started, but has not yet compared its clock with its peers' clocks, or has not yet loaded
     /// the ACL users.
     Starting,
-    /// Some slots lack a majority of replicas that respond and accept writes.
+    /// Some slots lack a majority of replicas that respond and accept writes, or this node has left.
     Unavailable,
     /// The node's own store has failed, and rejects all writes.
     Failed,
@@ -68,6 +68,8 @@ struct HealthInputs {
     is_clock_trusted: bool,
     /// Whether the node has not loaded the ACL users yet.
     is_loading_users: bool,
+    /// Whether the node has been decommissioned or removed, and is about to shut down.
+    has_left: bool,
     coverage: Coverage,
     /// Addresses of the members that are down or unresponsive.
     down_members: Vec<String>,
@@ -95,6 +97,7 @@ pub fn check(node: &Node) -> Health {
             .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
         is_clock_trusted: node.clock.is_trusted(),
         is_loading_users: !node.are_users_loaded.load(Ordering::Relaxed),
+        has_left: node.has_left(),
         coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id)),
         ..HealthInputs::default()
     };
@@ -117,6 +120,7 @@ fn evaluate(inputs: HealthInputs) -> Health {
         store_failure,
         is_clock_trusted,
         is_loading_users,
+        has_left,
         coverage,
         down_members,
         disk_full_members,
@@ -132,6 +136,11 @@ fn evaluate(inputs: HealthInputs) -> Health {
         (HealthState::Failed, format!("the store has failed and rejects writes: {store_failure}"))
     } else if let Some(bootstrap_wait_reason) = bootstrap_wait_reason {
         (HealthState::Bootstrapping, format!("the cluster is still bootstrapping: {bootstrap_wait_reason}"))
+    } else if has_left {
+        (
+            HealthState::Unavailable,
+            "this node has been decommissioned or removed, and is shutting down".into(),
+        )
     } else if !coverage.has_majority_everywhere() {
         let slots_without_quorum = slot_count - coverage.majority_slots;
         (
@@ -193,6 +202,8 @@ mod tests {
         assert_eq!(health.cannot_stop_reason, Some(health.reason));
         let health = evaluate(HealthInputs { disk_full_members: vec!["a:1".into()], ..inputs(0, 0) });
         assert_eq!(health.reason, "16384 of 16384 slots have no quorum; disk full: a:1");
+        let health = evaluate(HealthInputs { has_left: true, ..inputs(slot_count, slot_count) });
+        assert!(health.state == HealthState::Unavailable && health.reason.contains("removed"));
     }
 
     #[test]

@@ -264,7 +264,7 @@ pub static SETTINGS: &[Setting] = &[
         request_timeout_ms, show, |text| integer_in_range(text, 10, 600_000)),
     plain!("stall-timeout-ms" "MS" "a number of milliseconds from 100 to 600000" Startup,
         "How long a request waits for a peer whose connection has stalled (transfers nothing although a \
-         response is due). New requests already avoid the peer after 3/8 of this time",
+         response is due). New requests skip the peer sooner, after 3/8 of this time",
         stall_timeout_ms, show, |text| integer_in_range(text, 100, 600_000)),
     plain!("script-timeout-ms" "MS" "a number of milliseconds from 0 to 86400000" Node,
         "How long a script, function or EXEC may run before it is stopped and its writes are discarded; 0 means no limit",

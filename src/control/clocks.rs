@@ -12,9 +12,10 @@ pub(super) fn log_verdict(verdict: ClockVerdict) {
     let ClockVerdict { vote_count: clocks_compared, state, .. } = verdict;
     match describe_clock_problem(verdict) {
         Some(problem) => tracing::warn!(clocks_compared, "{problem}"),
-        None => {
-            tracing::info!(clocks_compared, state = state.name(), "checked for clock skew");
+        None if state == ClockState::Settling => {
+            tracing::info!(clocks_compared, "comparing this node's clock with its peers' clocks");
         }
+        None => tracing::info!(clocks_compared, "this node's clock has passed the skew check"),
     }
 }
 

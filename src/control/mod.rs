@@ -437,7 +437,8 @@ fn set_peer_liveness(node: &Node, peer: NodeId, down_cause: Option<DownCause>) {
 /// Shuts down gracefully after decommissioning, with a delay that lets clients discover the other nodes.
 async fn exit_after_decommission() {
     tracing::info!(
-        "this node has transferred its data and left the cluster: shutting down in {EXIT_DELAY:?}"
+        "this node has been decommissioned or removed from the cluster, and shuts down in {EXIT_DELAY:?}. \
+         To add it again, start it with an empty data directory"
     );
     tokio::time::sleep(EXIT_DELAY).await;
     // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.

@@ -167,7 +167,7 @@ fn add_node_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
     );
     let poisoned = u64::from(snapshot.is_store_poisoned);
     out.gauge(
-        "gyre_store_poisoned",
+        "gyre_store_failed",
         "1 when the store rejects all writes because a write or sync to disk has failed.",
         poisoned,
     );

@@ -387,6 +387,11 @@ impl Node {
             let mut new_slots = identity::shared_slots(&rings.joint, self.id);
             new_slots.subtract(&identity::shared_slots(&self.rings.load().current, self.id));
             self.store.mark_incomplete(&new_slots)?;
+            tracing::warn!(
+                epoch = topology.plan.epoch,
+                "forced recovery: lost nodes were removed from the ring, and data that only they stored is \
+                 lost. The epoch has jumped ahead, so that the new ring overrides any ring that they know"
+            );
         }
         self.store.meta_put(META_TOPOLOGY, &topology.encode())?;
         self.store.set_flush_versions(&topology.flush_versions_by_database())?;

@@ -125,7 +125,7 @@ pub enum WaitReason {
     #[error("done: this node belongs to a cluster")]
     Done,
     /// A seed cannot be reached.
-    #[error("cannot reach seed {addr}, which is in the seed list of node {listed_by:?}")]
+    #[error("waiting for a connection to seed {addr} (listed by node {listed_by:?})")]
     UnreachableSeed {
         addr: Endpoint,
         /// The node that is configured with this seed.
@@ -133,20 +133,20 @@ pub enum WaitReason {
     },
     /// A *required* node is unresponsive. The required nodes, which must all agree to a new cluster, are this
     /// node's seeds, their seeds, and so on.
-    #[error("node {node:?} is a direct or indirect seed of this node but does not respond")]
+    #[error("waiting for a response from seed node {node:?}")]
     UnresponsiveNode { node: NodeId },
     /// A required node is configured with a different replication factor.
     #[error("node {node:?} is configured with replication factor {theirs}, this node with {ours}")]
     ReplicationFactorMismatch { node: NodeId, ours: u8, theirs: u8 },
     /// This node has given its promise to a proposer, and does not know yet whether that proposer's cluster
     /// has formed.
-    #[error("node {:?} at {} proposed a cluster; waiting for the outcome", .0.ballot.proposer, .0.addr)]
+    #[error("node {:?} at {} proposed the initial membership; waiting for the outcome", .0.ballot.proposer, .0.addr)]
     AwaitingOutcome(Box<Promise>),
     /// The seeds will form the cluster among themselves, and then invite or admit this node.
     #[error("waiting for the seeds to form the cluster")]
     AwaitingInvitation,
     /// Another node is expected to start the bootstrap.
-    #[error("waiting for node {from:?} to propose the cluster")]
+    #[error("waiting for node {from:?} to propose the initial membership")]
     AwaitingProposal {
         /// The expected proposer.
         from: NodeId,

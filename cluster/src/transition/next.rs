@@ -19,7 +19,7 @@ const MASS_OUTAGE_DIVISOR: usize = 20;
 pub enum BlockedReason {
     /// The number of owners would fall below the replication factor.
     #[error(
-        "only {owners} nodes would remain for {replication_factor} replicas of each key: add a node first, or lower the \
+        "too few nodes would remain ({owners}) for {replication_factor} replicas of each key: add a node first, or lower the \
          replication factor"
     )]
     TooFewOwners {

@@ -5,8 +5,8 @@ use gyre_protocol::{Args, Reply};
 
 use crate::args::is_keyword;
 
-const CLUSTER_MANAGEMENT_ERROR: &str = "ERR CLUSTER slots and members are managed automatically: nodes started with the same --seeds \
-                             form one ring, which assigns slots to nodes; see GYRE STATUS and GYRE RING";
+const CLUSTER_MANAGEMENT_ERROR: &str = "ERR CLUSTER slots are assigned automatically (see GYRE RING). To add a node, start it with the \
+                             same --seeds; to remove one, use gyre decommission or gyre remove";
 const NODE_ROLE_ERROR: &str = "ERR nodes have no master or replica role: every replica of a key accepts reads and writes, and failover is automatic";
 const CLIENT_PAUSE_ERROR: &str =
     "ERR CLIENT PAUSE is not supported: it would pause one node and leave the others running";

@@ -181,7 +181,7 @@ fn info_has_the_fields_that_client_libraries_read() {
     }
     for mode in ["STRICT", "SLOPPY"] {
         client.node.config.rcu(|config| config.with_parameters(&[("quorum-mode", mode)]).unwrap());
-        assert!(client.info("gyre").contains(&format!("\r\nconsistency_mode:{mode}\r\n")));
+        assert!(client.info("gyre").contains(&format!("\r\nquorum_mode:{mode}\r\n")));
     }
     assert!(!info.contains("# Commandstats") && client.info("all").contains("# Commandstats"));
     assert!(client.info("replication").starts_with("# Replication\r\nrole:master\r\n"));

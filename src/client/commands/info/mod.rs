@@ -126,7 +126,7 @@ fn gyre(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
     text.field("slots_with_quorum", view.coverage.majority_slots);
     text.field("read_consistency", config.read_consistency.name());
     text.field("write_consistency", config.write_consistency.name());
-    text.field("consistency_mode", config.quorum_mode.name());
+    text.field("quorum_mode", config.quorum_mode.name());
     text.field("workers", config.workers);
     text.field("peer_port", config.peer_port);
     let control = cx.node.control_status.load();
