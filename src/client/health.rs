@@ -97,7 +97,7 @@ pub fn check(node: &Node) -> Health {
             .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
         is_clock_trusted: node.clock.is_trusted(),
         is_loading_users: !node.are_users_loaded.load(Ordering::Relaxed),
-        has_left: node.has_left(),
+        has_left: node.has_left(node.id),
         coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id)),
         ..HealthInputs::default()
     };

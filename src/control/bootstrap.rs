@@ -55,7 +55,7 @@ pub(super) fn join(node: &Node, mut topology: Topology, rejoin_incarnation: Opti
         // that those rows stay deleted when a new cluster is bootstrapped from a copied data directory.
         topology.raise_flush_version(db, node.store.flush_version(db));
     }
-    let (members, cluster_id) = (topology.members.len(), topology.cluster_id);
+    let (members, cluster_id) = (topology.current_members().count(), topology.cluster_id);
     match node.install_topology(|_| Some(topology)) {
         Ok(_) => {
             let share_percent = node.ring().ownership(node.id).replica_share() * 100.0;

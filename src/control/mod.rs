@@ -31,7 +31,7 @@ use gyre_cluster::handshake::AuthenticatedPeer;
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
-use gyre_cluster::paxos::PaxosRejection;
+use gyre_cluster::paxos::{PaxosRejection, ProposalStatus};
 use gyre_cluster::repair::RepairError;
 use gyre_cluster::rmw::RmwReply;
 use gyre_cluster::tombstone_gc::member_expiry::ExpiryVote;
@@ -146,7 +146,7 @@ impl ControlPlane for ControlShell {
     fn topology_changed(self: Rc<Self>) {
         let node = self.worker.node();
         rejoin::start_if_expired(node);
-        if node.has_left() && !self.is_exit_scheduled.replace(true) {
+        if node.has_left(node.id) && !self.is_exit_scheduled.replace(true) {
             spawn_local(exit_after_decommission());
         }
         self.update_topology();
@@ -498,6 +498,21 @@ async fn install_plan(node: Arc<Node>, plan: Plan) {
     }
 }
 
+/// Logs why the owners have not agreed on a step of a ring transition.
+fn log_failed_proposal(proposal: &ProposalStatus) {
+    // An owner that has restarted with an empty disk cannot vote.
+    let mut rejections = proposal.rejections.values();
+    if let Some(reason) = rejections.find(|reason| **reason != PaxosRejection::NotAVoter) {
+        return tracing::info!(%reason, "a node has rejected the proposed ring change: retrying");
+    }
+    tracing::warn!(
+        unresponsive_nodes = proposal.unresponsive_acceptors.len(),
+        nodes_with_empty_disks = proposal.rejections.len(),
+        "cannot change the ring without a majority of its nodes: retrying. Start the unresponsive nodes; if \
+         they are permanently lost or have restarted with empty disks, see `gyre topology recover`"
+    );
+}
+
 /// Marks a member as expired in the topology: the cluster continues without its data.
 async fn expire_member(node: Arc<Node>, ExpiryVote { member, incarnation }: ExpiryVote) {
     let installation = blocking(move || {
@@ -546,17 +561,7 @@ fn log_event(node: &Node, event: &ControlEvent) {
         ControlEvent::MalformedMessage { peer, description } => {
             tracing::warn!(%peer, "rejected a malformed {description} message");
         }
-        ControlEvent::PaxosFailed(proposal) => {
-            // An owner that has restarted with an empty disk cannot vote.
-            let nodes_with_empty_disks =
-                proposal.rejections.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
-            tracing::warn!(
-                unresponsive_nodes = proposal.unresponsive_acceptors.len(),
-                nodes_with_empty_disks,
-                "cannot change the ring without a majority of its nodes: retrying. Start the unresponsive nodes; \
-                 if they are permanently lost or have restarted with empty disks, see `gyre topology recover`"
-            );
-        }
+        ControlEvent::PaxosFailed(proposal) => log_failed_proposal(proposal),
         ControlEvent::Clock(verdict) => clocks::log_verdict(*verdict),
         ControlEvent::PeerClock { skew, is_skewed } => {
             clocks::log_peer_skew(skew, *is_skewed);

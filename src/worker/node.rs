@@ -303,12 +303,10 @@ impl Node {
         self.control_status.load().peer(peer).and_then(|view| view.node_state.as_ref()).is_some_and(predicate)
     }
 
-    /// Whether this node has permanently left the cluster.
-    pub fn has_left(&self) -> bool {
+    /// Whether the node `id` has permanently left the cluster.
+    pub fn has_left(&self, id: NodeId) -> bool {
         let topology = self.topology.load();
-        (**topology)
-            .as_ref()
-            .is_some_and(|topology| topology.member_state(self.id) == Some(MemberState::Left))
+        (**topology).as_ref().is_some_and(|topology| topology.member_state(id) == Some(MemberState::Left))
     }
 
     /// Whether this node is an expired member, and so must rejoin the cluster with an empty store.
@@ -390,7 +388,8 @@ impl Node {
             tracing::warn!(
                 epoch = topology.plan.epoch,
                 "forced recovery: lost nodes were removed from the ring, and data that only they stored is \
-                 lost. The epoch has jumped ahead, so that the new ring overrides any ring that they know"
+                 lost. The jump in the epoch is expected. Do not restart the removed nodes with their old data: \
+                 until they reach this cluster, they can accept writes as a separate cluster"
             );
         }
         self.store.meta_put(META_TOPOLOGY, &topology.encode())?;

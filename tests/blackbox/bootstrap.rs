@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::support::cluster::seeds;
-use crate::support::{Cluster, Node, Reply, eventually_equals, eventually_within, node};
+use crate::support::{Cluster, Node, Reply, eventually, eventually_equals, eventually_within, node};
 
 #[test]
 fn nodes_started_with_the_same_seeds_form_one_cluster() {
@@ -194,4 +194,27 @@ fn a_second_process_cannot_take_the_id_of_a_live_node() {
     assert!(log.contains("another process"), "{log}");
     assert_eq!(cluster.client(0).run("SET k v"), Reply::ok());
     assert_eq!(cluster.nodes[0].down_count(), 0);
+}
+
+#[test]
+fn a_node_that_was_removed_while_it_was_down_learns_of_its_removal_when_it_returns() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    // Each restart of the survivor ends its connections, and its attempts to connect.
+    let [survivor, returning_node, other_node] = &mut cluster.nodes[..] else { unreachable!() };
+    let restart = |node: &mut Node| {
+        node.kill();
+        node.restart();
+        node.client_when_listening()
+    };
+    let mut client = restart(survivor);
+    let recover = format!("GYRE TOPOLOGY RECOVER {}", returning_node.address());
+    eventually("a recovery that names too few nodes is rejected", || {
+        let error = client.run(&recover).error().to_string();
+        if error.contains("reaches only 1 of 3") { Ok(()) } else { Err(error) }
+    });
+    assert_eq!(client.run(&format!("{recover} {}", other_node.address())), Reply::ok());
+    restart(survivor);
+    returning_node.restart();
+    returning_node.wait_for_log("removed from the cluster, and shuts down");
 }

@@ -203,7 +203,7 @@ fn validate_plan(
     let mut dead_owners = plan.transition.iter().flat_map(|transition| &transition.dead_owners);
     let is_up = |id: &&NodeId| other_members.get(id).is_some_and(|member| member.is_up);
     match dead_owners.find(is_up) {
-        Some(id) => Err(format!("the plan removes node {id} as dead, but it is up")),
+        Some(id) => Err(format!("the failure detector has not confirmed that node {id} is down")),
         None => Ok(()),
     }
 }

@@ -41,7 +41,7 @@ pub enum BlockedReason {
     #[error("{} must hand off data but is unreachable: start it, or declare it dead", format_nodes(.0))]
     HandoffOwnersDown(Vec<NodeId>),
     /// These nodes have not yet reported that they have finished the current phase.
-    #[error("waiting for {}", format_nodes(.0))]
+    #[error("waiting for {} to finish this step", format_nodes(.0))]
     WaitingForNodes(Vec<NodeId>),
 }
 

@@ -108,6 +108,10 @@ async fn serve(
     let from = peer.identity.node;
     let link = Link::to_peer(&peer, writer, &worker.node().peers);
     let link_id = worker.step(|tick| tick.shell.outboxes.assign_id(Rc::clone(&link)));
+    if worker.node().has_left(from) {
+        // No member connects to a node that has left, so only this link can tell the peer of its removal.
+        send_topology(&worker, &link);
+    }
     let reason = read_frames(&worker, reader, leftover_bytes, &peer, LinkKind::Inbound(link_id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
     // Send the queued messages before closing, so that a peer whose messages were rejected for clock skew
@@ -144,16 +148,21 @@ async fn notify_expired_member(
     );
     let (reader, writer) = stream.split();
     let link = Link::to_peer(peer, writer, &worker.node().peers);
-    if let Some(topology) = worker.node().topology.load().as_ref() {
-        let message = Message::Topology { bytes: &topology.encode() };
-        link.push(&message, worker.node().clock.latest(), &mut SharedBuffers::default());
-        link.flush();
-    }
+    send_topology(worker, &link);
     let read_future = read_frames(worker, reader, leftover_bytes, peer, LinkKind::ExpiredMember);
     // A timeout is not an error: the peer connects again after the link is closed, whether or not it has
     // rejoined.
     let _ = tokio::time::timeout(EXPIRED_MEMBER_TIMEOUT, read_future).await;
     link.close();
+}
+
+/// Sends this node's topology on the inbound `link`.
+fn send_topology(worker: &Worker, link: &Rc<Link>) {
+    if let Some(topology) = worker.node().topology.load().as_ref() {
+        let message = Message::Topology { bytes: &topology.encode() };
+        link.push(&message, worker.node().clock.latest(), &mut SharedBuffers::default());
+        link.flush();
+    }
 }
 
 /// Dispatches each message on the link until the link closes. Returns the reason why it closed.

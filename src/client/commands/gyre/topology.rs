@@ -95,6 +95,9 @@ fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
         let owners = &topology.plan.layout.owners;
         let owners_left = owners.keys().filter(|id| !lost_ids.contains(id)).count();
         if 2 * owners_left > owners.len() {
+            if let Some(reason) = missing_majority_reason(node, topology) {
+                return Err(format!("{reason}, naming all lost nodes"));
+            }
             return Err(
                 "a majority of the nodes on the ring remains: remove the lost nodes one at a time instead, which loses no data".into(),
             );
@@ -103,6 +106,19 @@ fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
             .force_recovery(&lost_ids, version)
             .then_some(())
             .ok_or_else(|| "no owner would be left".into())
+    })
+}
+
+/// If too few owners are up to agree on a ring change, says so, and what the operator can do.
+fn missing_majority_reason(node: &Node, topology: &Topology) -> Option<String> {
+    let owners = &topology.plan.layout.owners;
+    let up_count = owners.keys().filter(|&&id| id == node.id || node.peers.is_up(id)).count();
+    (2 * up_count <= owners.len()).then(|| {
+        format!(
+            "a ring change needs a majority of the nodes, but this node reaches only {up_count} of {}: start \
+             the others or, if they are permanently lost, use `gyre topology recover`",
+            owners.len()
+        )
     })
 }
 
@@ -217,6 +233,9 @@ fn status(node: &Node) -> Reply {
     let is_desired_ring = desired_layout.is_same_ring(&plan.layout);
     let is_changing =
         plan.transition.is_some() || (!is_desired_ring && control.transition_blocked_reason.is_none());
+    let wait_reason = missing_majority_reason(node, topology)
+        .filter(|_| is_changing)
+        .or_else(|| control.transition_blocked_reason.as_ref().map(ToString::to_string));
     let nodes = topology.members.values().filter_map(|member| {
         let progress = progress(node, &control, plan.epoch, member.id);
         let state = topology.member_state(member.id)?;
@@ -239,13 +258,7 @@ fn status(node: &Node) -> Reply {
         ("epoch", number(plan.epoch)),
         ("step", Reply::text(step)),
         ("changing", Reply::Boolean(is_changing)),
-        (
-            "waiting",
-            control
-                .transition_blocked_reason
-                .as_ref()
-                .map_or(Reply::Null, |blocked_reason| Reply::text(blocked_reason.to_string())),
-        ),
+        ("waiting", wait_reason.map_or(Reply::Null, Reply::text)),
         ("replication-factor", number(u64::from(plan.layout.replication_factor))),
         ("requested-replication-factor", number(u64::from(desired_layout.replication_factor))),
         ("nodes", Reply::Array(nodes.collect())),
