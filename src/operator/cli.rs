@@ -364,7 +364,8 @@ fn topology_command() -> Command {
             transition_command(
                 "recover",
                 "Forcibly remove permanently lost nodes when the surviving nodes are no longer a majority of \
-                 the nodes on the ring. Data that was stored only on the removed nodes is lost",
+                 the nodes on the ring. Data that was stored only on the removed nodes is lost. Do not restart \
+                 those nodes with their old data",
             )
             .arg(
                 Arg::new("without")

@@ -193,7 +193,7 @@ fn explain_error(error: &redis::RedisError) -> String {
         _ if tls_error == Some(&InvalidMessage::InvalidContentType.into()) => "that port does not use TLS",
         // A TLS port replies with an alert record, which is not valid RESP.
         _ if error.kind() == redis::ErrorKind::Parse => {
-            "the reply is not RESP; if that port requires TLS, use --tls"
+            "the reply is not RESP: check that this is the client port; if it requires TLS, use --tls"
         }
         _ if io_error.is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) => {
             "the connection was closed: either the node has stopped, or that port is its peer port rather \
@@ -274,7 +274,7 @@ pub fn field(object: &Json, name: &str) -> String {
 fn status_text(status: &Json) -> String {
     let mut text = format!("Cluster  {} ({})\n", field(status, "cluster-name"), field(status, "cluster-id"));
     let (state, epoch, factor) =
-        (field(status, "state"), field(status, "epoch"), field(status, "replication-factor"));
+        (field(status, "state"), field(status, "epoch"), topology::replication_factor_text(status));
     text += &format!("State    {state}: {}\n", field(status, "reason"));
     text += &format!("Ring     epoch {epoch}, replication factor {factor}\n");
     text += &match field(status, "transition").as_str() {
@@ -349,7 +349,7 @@ fn tombstone_gc_text(status: &Json) -> String {
         "-" => String::new(),
         nodes => format!("; blocked by {nodes}"),
     };
-    format!("Tombstone GC: {progress} (the minimum, tombstone-grace, is {grace}){blocked_by}\n")
+    format!("Tombstone GC: {progress} (tombstones are kept for at least {grace}){blocked_by}\n")
 }
 
 /// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
@@ -511,8 +511,8 @@ mod tests {
             ("tombstone-grace-seconds", Value::Int(259_200)),
         ]);
         let text = status_text(&json(&status));
-        let line = "Tombstone GC: currently purges tombstones older than about 5 days (the minimum, tombstone-grace, \
-                    is 3 days); blocked by 127.0.0.1:6380";
+        let line = "Tombstone GC: currently purges tombstones older than about 5 days (tombstones are kept for at \
+                    least 3 days); blocked by 127.0.0.1:6380";
         assert!(text.lines().any(|actual| actual == line), "{text}");
         assert!(text.contains("\nRing transition: streaming: 25 %, 2 MiB copied\n"), "{text}");
         assert!(text.contains("\nWARNING  the wall clock is wrong\n"), "{text}");

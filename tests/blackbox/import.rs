@@ -359,7 +359,8 @@ fn import_errors_state_their_cause() {
         expect_failure(&two_database_cluster.nodes[0].run_cli(&import_args))
             .contains("elsewhere: database 3: DB index is out of range")
     );
-    assert!(expect_failure(&node.run_cli(&["import", "redis://127.0.0.1:1"])).contains("127.0.0.1:1: "));
+    let text = expect_failure(&node.run_cli(&["import", "redis://127.0.0.1:1"]));
+    assert!(text.contains("127.0.0.1:1: ") && !text.contains("unfinished"), "{text}");
     assert!(expect_failure(&node.run_cli(&["import", dir.path().to_str().unwrap()])).contains(".manifest"));
 }
 

@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("admin noscript loading stale")
         .arguments("[action:<CANCEL|leave:(LEAVE [node:string] [DEAD])|FACTOR replicas:integer|set:(SET node:string [VNODES vnodes:integer] [RACK rack:string])|RECOVER node:string...>]")
         .since("1.0.0").complexity("O(N) for N nodes; rebalancing continues in the background")
-        .summary("Show or cancel a ring transition, remove or reconfigure a node, or change the replication factor"),
+        .summary("Show or cancel a ring transition, remove or reconfigure a node, change the replication factor, or force the removal of a lost majority (RECOVER, which can lose data)"),
     Group::Gyre.command("gyre|backup", -2, Handler::Server(ServerCommand::GyreBackup))
         .flags("admin noscript no_multi")
         .arguments("[piece:(file:string offset:integer)]").since("1.0.0")

@@ -60,7 +60,9 @@ pub enum BackupError {
          gyre status)"
     )]
     TooFewReplicas { slot: Slot },
-    #[error("all nodes must be up; start these nodes, or replace them if they are lost: {down_owners}")]
+    #[error(
+        "all nodes must be up; start these nodes or, if they are lost, add new nodes and run `gyre remove`: {down_owners}"
+    )]
     NodesDown { down_owners: String },
     #[error(
         "the backup is too old for this cluster: tombstones may have been purged since it was taken (see tombstone-grace), so deleted \

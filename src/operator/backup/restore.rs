@@ -65,7 +65,7 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
     }
     summary.check_no_failures()?;
     println!(
-        "Restored {} from {} in {:.1} s. Any newer writes and deletions were kept.",
+        "Merged {} from {} into the cluster in {:.1} s. Newer writes and deletions took precedence.",
         key_count_text(key_count),
         backup.dir.display(),
         started.elapsed().as_secs_f64()

@@ -190,8 +190,9 @@ fn in_parallel<I: Send, T: Send>(
 
 /// Creates `dir` and locks it against concurrent backups until the returned file is dropped.
 fn lock(dir: &Path) -> Result<File, BackupError> {
-    let file =
-        fs::create_dir_all(dir).and_then(|()| File::create(dir.join(".lock"))).map_err(file_error(dir))?;
+    let create_result =
+        if dir.is_file() { Err(std::io::ErrorKind::NotADirectory.into()) } else { fs::create_dir_all(dir) };
+    let file = create_result.and_then(|()| File::create(dir.join(".lock"))).map_err(file_error(dir))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(BackupError::BackupInProgress { dir: dir.to_path_buf() }),

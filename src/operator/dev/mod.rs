@@ -85,8 +85,8 @@ pub enum DevError {
     /// A file, directory or process cannot be created.
     #[error("cannot {action}: {source}")]
     System { action: String, source: io::Error },
-    /// A node exited before the cluster had bootstrapped.
-    #[error("node {node} exited before the cluster had bootstrapped ({status}); last lines of {log}:\n{tail}", log = .log.display())]
+    /// A node exited during startup.
+    #[error("node {node} exited during startup ({status}); last lines of {log}:\n{tail}", log = .log.display())]
     NodeExited {
         /// The node's number, starting at 1.
         node: u16,

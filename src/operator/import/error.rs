@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use redis::RedisError;
+use redis::{ErrorKind, RedisError};
 
 use super::UNFINISHED;
 use crate::operator::status::{CliError, error_text};
@@ -22,7 +22,7 @@ pub enum ImportError {
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
     /// The source is a directory without a manifest, so it is not a Redis `appendonlydir`.
-    #[error("{}: the directory has no .manifest file; specify a dump.rdb or an appendonlydir", directory.display())]
+    #[error("{}: the directory has no .manifest file; specify a dump.rdb or an appendonlydir, or use `gyre restore` for a Gyre backup", directory.display())]
     NoManifest { directory: PathBuf },
     /// The manifest lists no files, or has a malformed line.
     #[error("{}: the manifest is empty or corrupt; nothing was imported", file.display())]
@@ -34,6 +34,11 @@ pub enum ImportError {
         file.display()
     )]
     UnsupportedSwapDb { file: PathBuf },
+    /// The source is a malformed URL.
+    #[error(
+        "the URL must have the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS)"
+    )]
+    BadUrl,
     /// The source is neither a URL nor an existing file.
     #[error("{name}: No such file or directory. To import from a server, use redis://HOST:PORT")]
     NoSource { name: String },
@@ -62,7 +67,11 @@ pub enum ImportError {
 impl ImportError {
     pub(super) fn server(name: &str, error: &RedisError) -> ImportError {
         let timeout_message = "the server timed out; if the URL is rediss://, check that the port uses TLS";
-        let reason = if error.is_timeout() { timeout_message.to_string() } else { error_text(error) };
+        let reason = match error.kind() {
+            _ if error.is_timeout() => timeout_message.to_string(),
+            ErrorKind::AuthenticationFailed => "the user name or the password is wrong".to_string(),
+            _ => error_text(error),
+        };
         ImportError::Server { name: name.to_string(), reason }
     }
 

@@ -128,10 +128,10 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     install_signal_handler().map_err(ImportError::Signals)?;
     // Connect first, so that a wrong address or password is reported before a long replay.
     target.connect()?;
-    eprintln!("{START_NOTICE}");
     let summary = if is_server {
-        server::import(target, source, keep_existing).map_err(ImportError::into_partial_import_error)?
+        server::import(target, source, keep_existing)?
     } else {
+        eprintln!("{START_NOTICE}");
         files::import(target, source.as_ref(), keep_existing)?
     };
     println!("Imported {}", summary.text(started.elapsed()));

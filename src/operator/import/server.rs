@@ -113,10 +113,24 @@ pub(super) fn import(
     url: &str,
     keep_existing: bool,
 ) -> Result<TransferSummary, ImportError> {
-    let info = url.into_connection_info().map_err(|error| ImportError::server(url, &error))?;
+    let info = url.into_connection_info().map_err(|_| ImportError::BadUrl)?;
+    let connection =
+        connect(info.clone()).map_err(|error| ImportError::server(&info.addr().to_string(), &error))?;
+    eprintln!("{}", super::START_NOTICE);
+    import_from_all_masters(target, connection, &info, database_in_url(url), keep_existing)
+        .map_err(ImportError::into_partial_import_error)
+}
+
+/// The part of [`import`] that writes to the cluster. `first_connection` is connected to the server `info`.
+fn import_from_all_masters(
+    target: &NodeClient,
+    mut first_connection: Connection,
+    info: &ConnectionInfo,
+    database: Option<u64>,
+    keep_existing: bool,
+) -> Result<TransferSummary, ImportError> {
     let name = info.addr().to_string();
     let to_error = |error: RedisError| ImportError::server(&name, &error);
-    let mut first_connection = connect(info.clone()).map_err(to_error)?;
     let mut summary = TransferSummary::default();
     match libraries(&mut first_connection) {
         Ok(libraries) => {
@@ -130,7 +144,7 @@ pub(super) fn import(
     let (mut sink, expiry_source) = (Sink::open(target, keep_existing)?, ExpirySource::for_target(target));
     let master_addresses = masters(&mut first_connection, info.addr()).map_err(to_error)?;
     if master_addresses.is_empty() {
-        import_from(&mut first_connection, &name, database_in_url(url), expiry_source, &mut sink)?;
+        import_from(&mut first_connection, &name, database, expiry_source, &mut sink)?;
     }
     for (host, port) in master_addresses {
         let name = format!("{host}:{port}");

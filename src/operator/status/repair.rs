@@ -133,7 +133,10 @@ fn render_text(status: &Json) -> String {
         seconds => format!("every {seconds} s"),
     };
     let mut text = format!("Node     {}\n", get("node"));
-    text += &format!("Repair   runs {interval}, and transfers up to {} keys/s\n", get("rate"));
+    text += &format!("Repair   runs {interval}, and transfers up to {} records/s\n", get("rate"));
+    if peers(status).is_empty() {
+        return text + "Anti-entropy is idle, because this node shares no slots with another node.\n";
+    }
     let (oldest, slot) = (get("oldest-unrepaired-seconds"), get("oldest-unrepaired-slot"));
     text += &format!(
         "Slots    the least recently repaired is slot {slot} ({oldest} s ago); {} are marked for repair\n",
@@ -155,9 +158,6 @@ fn render_text(status: &Json) -> String {
         get("tree-bytes"),
         get("dirty-segments")
     );
-    if peers(status).is_empty() {
-        return text + "Anti-entropy is idle, because this node shares no slots with another node.\n";
-    }
     let header = [
         "ADDRESS",
         "STATE",

@@ -49,7 +49,7 @@ pub fn cancel(target: &NodeClient, output: OutputOptions) -> Result<(), CliError
     let was_pending = has_pending_change(&json(&target.query(&["GYRE", "TOPOLOGY"])?));
     request_change(target, &["CANCEL"], output)?;
     if was_pending {
-        eprintln!("The pending changes were canceled. A transition that has started is rolled back.");
+        eprintln!("The pending changes were canceled.");
     } else {
         eprintln!("Nothing to cancel.");
     }
@@ -66,7 +66,11 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
         let is_busy = status.get("changing").and_then(Json::as_bool) == Some(true);
         idle_polls = if is_busy { 0 } else { idle_polls + 1 };
         bar.set_position(lowest_progress_percent(&status));
-        bar.set_message(format!("{}: {}", field(&status, "step"), field(&status, "waiting")));
+        bar.set_message(match status.get("waiting").and_then(Json::as_str) {
+            Some(waiting) => format!("{}; {waiting}", step_text(&status)),
+            None if is_busy => step_text(&status),
+            None => "checking that no further change is pending".into(),
+        });
     }
     bar.finish_and_clear();
     Ok(())
@@ -87,27 +91,38 @@ fn has_pending_change(status: &Json) -> bool {
 }
 
 /// Describes the replication factor, with any requested change and any shortage of nodes.
-fn replication_factor_text(status: &Json) -> String {
-    let (factor, requested) = (&status["replication-factor"], &status["requested-replication-factor"]);
+pub(super) fn replication_factor_text(status: &Json) -> String {
+    let factor = &status["replication-factor"];
+    let requested = status.get("requested-replication-factor").unwrap_or(factor);
     let mut text = field(status, "replication-factor");
     if requested != factor {
         text += &format!(" (changing to {requested})");
     }
     let node_count = nodes(status).iter().filter(|node| node["state"] != "left").count();
-    if requested.as_u64() > Some(node_count as u64) {
+    if node_count > 0 && requested.as_u64() > Some(node_count as u64) {
         text += &format!(", but limited to {node_count} by the number of nodes");
     }
     text
 }
 
+/// Describes the current step of the ring transition.
+fn step_text(status: &Json) -> String {
+    let percent = lowest_progress_percent(status);
+    match field(status, "step").as_str() {
+        "none" if has_pending_change(status) => "requested, but not started yet".into(),
+        "none" => "none in progress".into(),
+        "streaming" => format!("step 1 of 2, streaming data to the new replicas ({percent} % done)"),
+        "joint" => format!(
+            "step 2 of 2, catching up under a joint quorum of old and new replicas ({percent} % done)"
+        ),
+        step => step.into(),
+    }
+}
+
 fn render_text(status: &Json) -> String {
     let (epoch, factor) = (field(status, "epoch"), replication_factor_text(status));
     let mut text = format!("Ring        epoch {epoch}, replication factor {factor}\n");
-    text += &match field(status, "step").as_str() {
-        "none" if has_pending_change(status) => "Transition  requested, but not started yet\n".to_string(),
-        "none" => "Transition  none in progress\n".to_string(),
-        step => format!("Transition  step: {step} ({} % done)\n", lowest_progress_percent(status)),
-    };
+    text += &format!("Transition  {}\n", step_text(status));
     text += &match field(status, "waiting").as_str() {
         "-" => String::new(),
         waiting => format!("Status      {waiting}\n"),
@@ -166,7 +181,7 @@ mod tests {
         });
         let output = render_text(&status);
         for part in [
-            "step: streaming (25 % done)",
+            "streaming data to the new replicas (25 % done)",
             "Status      waiting for node 00ab",
             "b:2      joining  25 %      2.00 KiB  1.00 KiB/s  6 s",
         ] {
