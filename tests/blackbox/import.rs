@@ -224,6 +224,15 @@ fn no_key_is_imported_from_a_corrupted_dump_that_is_read_from_a_pipe() {
 }
 
 #[test]
+fn a_missing_password_of_the_source_is_reported_before_the_import_starts() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    assert_eq!(source.client(0).run("ACL SETUSER default resetpass >secret"), Reply::ok());
+    let url = format!("redis://{}", source.nodes[0].address());
+    let text = expect_failure(&target.nodes[0].run_cli(&["import", &url]));
+    assert!(text.contains("requires a password") && !text.contains("Importing"), "{text}");
+}
+
+#[test]
 fn a_key_that_the_user_may_not_write_is_reported_and_the_other_keys_are_imported() {
     let cluster = Cluster::start(1);
     assert_eq!(cluster.client(0).run("ACL SETUSER limited on >secret +@all ~allowed"), Reply::ok());

@@ -4,10 +4,11 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use gyre_commands::error::ErrorCode;
 use redis::{ErrorKind, RedisError};
 
 use super::UNFINISHED;
-use crate::operator::status::{CliError, error_text};
+use crate::operator::status::{CliError, error_code, error_text};
 
 /// The reason why an import or export failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +71,10 @@ impl ImportError {
         let reason = match error.kind() {
             _ if error.is_timeout() => timeout_message.to_string(),
             ErrorKind::AuthenticationFailed => "the user name or the password is wrong".to_string(),
-            _ => error_text(error),
+            _ if error_code(error) == ErrorCode::NoAuth => {
+                "the server requires a password: use the URL redis://[USER]:PASSWORD@HOST:PORT".to_string()
+            }
+            _ => error_text(error).trim_end_matches('.').to_string(),
         };
         ImportError::Server { name: name.to_string(), reason }
     }

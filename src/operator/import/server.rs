@@ -163,12 +163,16 @@ fn import_from_all_masters(
 }
 
 fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
-    let connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
+    let mut connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
     // Without these timeouts, a source that vanishes without closing the connection would stall the import
     // forever.
     connection.set_read_timeout(Some(IO_TIMEOUT))?;
     connection.set_write_timeout(Some(IO_TIMEOUT))?;
-    Ok(connection)
+    // Detect a missing password before anything is imported. An ACL rule that forbids `PING` is harmless.
+    match redis::cmd("PING").exec(&mut connection) {
+        Err(error) if error.code().is_none() || error_code(&error) == ErrorCode::NoAuth => Err(error),
+        _ => Ok(connection),
+    }
 }
 
 /// The database number in `url`, if it has one: 3 for `redis://host:6379/3`.
