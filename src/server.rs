@@ -117,10 +117,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     }
     for signal in signals.forever() {
         if signal != SIGHUP {
-            tracing::info!(
-                signal,
-                "stopping: accepting no new connections, and waiting for commands in progress"
-            );
+            tracing::info!("stopping: accepting no new connections, and waiting for commands in progress");
             break;
         }
         // SIGHUP only means that the terminal that started the node was closed.

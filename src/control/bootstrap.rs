@@ -57,6 +57,8 @@ pub(super) fn join(node: &Node, mut topology: Topology, rejoin_incarnation: Opti
     }
     let (members, cluster_id) = (topology.current_members().count(), topology.cluster_id);
     match node.install_topology(|_| Some(topology)) {
+        // The control plane logs the removal when it schedules the shutdown.
+        Ok(_) if node.has_left(node.id) => {}
         Ok(_) => {
             let share_percent = node.ring().ownership(node.id).replica_share() * 100.0;
             let share = format!("{share_percent:.1} %");

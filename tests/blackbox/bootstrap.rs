@@ -213,6 +213,8 @@ fn a_node_that_was_removed_while_it_was_down_learns_of_its_removal_when_it_retur
         let error = client.run(&recover).error().to_string();
         if error.contains("reaches only 1 of 3") { Ok(()) } else { Err(error) }
     });
+    let remove = format!("GYRE TOPOLOGY LEAVE {} DEAD", returning_node.address());
+    assert!(client.run(&remove).error().contains("reaches only 1 of 3"));
     assert_eq!(client.run(&format!("{recover} {}", other_node.address())), Reply::ok());
     restart(survivor);
     returning_node.restart();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use gyre_cluster::control::ControlStatus;
+use gyre_cluster::gossip::Liveness;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::{Directive, Member, MemberState, Topology, TransitionPhase};
 use gyre_cluster::transition::TransitionProgress;
@@ -70,6 +71,10 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
             return Err("the last node cannot leave the cluster".into());
         }
         if owners_left < usize::from(factor) && owners_left < topology.plan.layout.owners.len() {
+            // Without a majority, neither remedy that the next message suggests is possible.
+            if let Some(reason) = missing_majority_reason(node, topology) {
+                return Err(reason);
+            }
             return Err(format!(
                 "too few nodes would remain ({owners_left}) for {factor} replicas of each key: add a node first, \
                  or lower the replication factor"
@@ -120,6 +125,15 @@ fn missing_majority_reason(node: &Node, topology: &Topology) -> Option<String> {
             owners.len()
         )
     })
+}
+
+/// If the removal of a dead node is waiting for the failure detector, says so.
+fn unconfirmed_failure_reason(control: &ControlStatus, topology: &Topology) -> Option<String> {
+    let member = topology.current_members().find(|member| {
+        matches!(topology.directives.get(member.id), Some(Directive::Leave { is_dead: true }))
+            && control.peer(member.id).is_some_and(|view| view.liveness == Liveness::Up)
+    })?;
+    Some(format!("the failure detector has not yet confirmed that {} is down", member.client_addr))
 }
 
 /// Changes the number of virtual nodes or the rack of `member`.
@@ -234,6 +248,7 @@ fn status(node: &Node) -> Reply {
     let is_changing =
         plan.transition.is_some() || (!is_desired_ring && control.transition_blocked_reason.is_none());
     let wait_reason = missing_majority_reason(node, topology)
+        .or_else(|| unconfirmed_failure_reason(&control, topology))
         .filter(|_| is_changing)
         .or_else(|| control.transition_blocked_reason.as_ref().map(ToString::to_string));
     let nodes = topology.members.values().filter_map(|member| {
