@@ -36,7 +36,7 @@ pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
 /// in the topology. If the node has lost its disk and reclaims its previous ID, `rejoin_incarnation` is the
 /// last incarnation number that the cluster knows for that ID. The node then continues with a higher
 /// incarnation number.
-pub(super) fn join(node: &Node, mut topology: Topology, rejoin_incarnation: Option<u64>) {
+pub(super) fn join(node: &Node, topology: Topology, rejoin_incarnation: Option<u64>) {
     if let Some(incarnation) = rejoin_incarnation {
         tracing::warn!(
             incarnation,
@@ -47,16 +47,23 @@ pub(super) fn join(node: &Node, mut topology: Topology, rejoin_incarnation: Opti
             return node.stop_with_error(&format!("cannot store the incarnation: {error}"));
         }
     }
-    if let Err(error) = topology.update_member(&node.local_member()) {
-        return node.stop_with_error(&format!("cannot update this node's entry in the topology: {error}"));
-    }
-    for db in 0..=u8::MAX {
-        // Copy the store's flush versions (up to which `FLUSHDB` has deleted all rows) into the topology, so
-        // that those rows stay deleted when a new cluster is bootstrapped from a copied data directory.
-        topology.raise_flush_version(db, node.store.flush_version(db));
-    }
     let (members, cluster_id) = (topology.current_members().count(), topology.cluster_id);
-    match node.install_topology(|_| Some(topology)) {
+    let install_result = node.install_topology(|current| {
+        // A worker may already have merged a peer's newer topology, which must not be rolled back.
+        let mut topology = current.cloned().unwrap_or(topology);
+        if let Err(error) = topology.update_member(&node.local_member()) {
+            node.stop_with_error(&format!("cannot update this node's entry in the topology: {error}"));
+            return None;
+        }
+        for db in 0..=u8::MAX {
+            // Copy the store's flush versions (up to which `FLUSHDB` has deleted all rows) into the topology,
+            // so that those rows stay deleted when a new cluster is bootstrapped from a copied data directory.
+            topology.raise_flush_version(db, node.store.flush_version(db));
+        }
+        Some(topology)
+    });
+    match install_result {
+        Ok(false) => {}
         // The control plane logs the removal when it schedules the shutdown.
         Ok(_) if node.has_left(node.id) => {}
         Ok(_) => {
@@ -132,4 +139,25 @@ pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
             send(tick, peer_id, &BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id });
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_storage::Store;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::worker::mailbox::mailbox;
+
+    #[test]
+    fn a_starting_node_keeps_a_newer_topology_that_it_has_already_received() {
+        let config = Config { workers: 1, ..Config::default() };
+        let node = Node::new(config, Store::in_memory(), vec![mailbox().0]).unwrap();
+        let stored = Topology::bootstrap(1, "gyre", 1, [node.local_member()]);
+        let mut received = stored.clone();
+        received.plan.epoch += 1;
+        node.install_topology(|_| Some(received.clone())).unwrap();
+        join(&node, stored, None);
+        assert_eq!((**node.topology.load()).as_ref().unwrap().plan, received.plan);
+    }
 }
