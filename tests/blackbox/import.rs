@@ -224,6 +224,11 @@ fn no_key_is_imported_from_a_corrupted_dump_that_is_read_from_a_pipe() {
 }
 
 #[test]
+fn an_empty_file_is_rejected() {
+    assert!(expect_failure(&import_content(&Cluster::start(1), b"", &[])).contains("the file is empty"));
+}
+
+#[test]
 fn a_missing_password_of_the_source_is_reported_before_the_import_starts() {
     let (source, target) = (Cluster::start(1), Cluster::start(1));
     assert_eq!(source.client(0).run("ACL SETUSER default resetpass >secret"), Reply::ok());

@@ -22,6 +22,9 @@ pub enum ImportError {
     /// A file cannot be read or written, or its contents are invalid.
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
+    /// The source is a file of zero bytes, which usually means that copying it has failed.
+    #[error("{}: the file is empty; nothing was imported", file.display())]
+    EmptyFile { file: PathBuf },
     /// The source is a directory without a manifest, so it is not a Redis `appendonlydir`.
     #[error("{}: the directory has no .manifest file; specify a dump.rdb or an appendonlydir, or use `gyre restore` for a Gyre backup", directory.display())]
     NoManifest { directory: PathBuf },
@@ -70,7 +73,9 @@ impl ImportError {
         let timeout_message = "the server timed out; if the URL is rediss://, check that the port uses TLS";
         let reason = match error.kind() {
             _ if error.is_timeout() => timeout_message.to_string(),
-            ErrorKind::AuthenticationFailed => "the user name or the password is wrong".to_string(),
+            ErrorKind::AuthenticationFailed => {
+                "the user name or the password is wrong, or the server needs no password".to_string()
+            }
             _ if error_code(error) == ErrorCode::NoAuth => {
                 "the server requires a password: use the URL redis://[USER]:PASSWORD@HOST:PORT".to_string()
             }

@@ -37,6 +37,9 @@ pub(super) fn import(
     for file in &files {
         total_bytes += fs::metadata(file).map_err(ImportError::io(file))?.len();
     }
+    if total_bytes == 0 && path.is_file() {
+        return Err(ImportError::EmptyFile { file: path.to_path_buf() });
+    }
     // Each file is read twice: first to validate it, and then to import it.
     let bar = progress_bar(2 * total_bytes, PROGRESS_TEMPLATE);
     let mut needs_staging = false;

@@ -31,6 +31,8 @@ use super::status::{NodeClient, key_count_text};
 
 /// Each failure is printed when it occurs. The summary at the end repeats at most this many of the failures.
 const EXAMPLE_FAILURES_MAX: usize = 10;
+/// A failure shows at most this many bytes of the key's name.
+const PRINTED_NAME_BYTES_MAX: usize = 200;
 
 /// Tells the operator how to recognize an unfinished import. It is printed before the import starts, because
 /// a process that is killed by SIGKILL cannot print anything.
@@ -66,7 +68,11 @@ fn failure_line(name: &[u8], reason: &str) -> String {
     let escape = |character: char| {
         if character.is_control() { character.escape_default().to_string() } else { character.to_string() }
     };
-    format!("{}: {reason}", String::from_utf8_lossy(name)).chars().map(escape).collect()
+    let (name, ellipsis) = match name.split_at_checked(PRINTED_NAME_BYTES_MAX) {
+        Some((prefix, [_, ..])) => (prefix, "..."),
+        _ => (name, ""),
+    };
+    format!("{}{ellipsis}: {reason}", String::from_utf8_lossy(name)).chars().map(escape).collect()
 }
 
 impl TransferSummary {
