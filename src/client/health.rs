@@ -127,11 +127,15 @@ fn evaluate(inputs: HealthInputs) -> Health {
         members_with_incomplete_slots,
     } = inputs;
     let slot_count = coverage.assigned_slots;
-    let affected_nodes: String = [("down", down_members), ("disk full", disk_full_members)]
-        .into_iter()
-        .filter(|(_, members)| !members.is_empty())
-        .map(|(label, members)| format!("; {label}: {}", members.join(", ")))
-        .collect();
+    let affected_nodes: String = [
+        ("down", &down_members),
+        ("disk full", &disk_full_members),
+        ("still restoring data, so some reads may fail", &members_with_incomplete_slots),
+    ]
+    .into_iter()
+    .filter(|(_, members)| !members.is_empty())
+    .map(|(label, members)| format!("; {label}: {}", members.join(", ")))
+    .collect();
     let (state, reason) = if let Some(store_failure) = store_failure {
         (HealthState::Failed, format!("the store has failed and rejects writes: {store_failure}"))
     } else if let Some(bootstrap_wait_reason) = bootstrap_wait_reason {

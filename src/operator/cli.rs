@@ -383,7 +383,9 @@ fn run_topology(matches: &ArgMatches) -> Result<(), CliError> {
         Some(("cancel", matches)) => status::topology::cancel(&node_client(matches), output_options(matches)),
         Some(("recover", matches)) => {
             let lost_nodes = matches.get_many::<String>("without").into_iter().flatten().map(String::as_str);
-            change_topology(matches, &["RECOVER"].into_iter().chain(lost_nodes).collect::<Vec<_>>())
+            change_topology(matches, &["RECOVER"].into_iter().chain(lost_nodes).collect::<Vec<_>>())?;
+            eprintln!("Data that only the removed nodes stored is lost. Do not restart those nodes.");
+            Ok(())
         }
         Some(("set", matches)) => {
             let parts: Vec<&str> =

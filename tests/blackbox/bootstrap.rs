@@ -220,3 +220,22 @@ fn a_node_that_was_removed_while_it_was_down_learns_of_its_removal_when_it_retur
     returning_node.restart();
     returning_node.wait_for_log("removed from the cluster, and shuts down");
 }
+
+#[test]
+fn every_key_is_readable_once_a_forced_recovery_has_been_waited_for() {
+    let mut cluster = Cluster::start(5);
+    cluster.nodes[2..].iter_mut().for_each(Node::kill);
+    let lost_addresses = Vec::from_iter(cluster.nodes[2..].iter().map(|node| node.address().to_string()));
+    let mut args = vec!["topology", "recover", "--wait", "--without"];
+    args.extend(lost_addresses.iter().map(String::as_str));
+    eventually("the recovery is accepted", || {
+        let output = cluster.nodes[0].run_cli(&args);
+        output
+            .status
+            .success()
+            .then_some(())
+            .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
+    });
+    let mut client = cluster.client(0);
+    (0..200).for_each(|key| assert_eq!(client.run(&format!("EXISTS {key}")), Reply::Integer(0)));
+}

@@ -63,7 +63,8 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     while idle_polls < IDLE_POLLS_UNTIL_DONE {
         thread::sleep(POLL_INTERVAL);
         let status = json(&target.query(&["GYRE", "TOPOLOGY"])?);
-        let is_busy = status.get("changing").and_then(Json::as_bool) == Some(true);
+        let is_busy =
+            ["changing", "restoring"].iter().any(|name| status.get(name) == Some(&Json::Bool(true)));
         idle_polls = if is_busy { 0 } else { idle_polls + 1 };
         bar.set_position(lowest_progress_percent(&status));
         bar.set_message(match status.get("waiting").and_then(Json::as_str) {
@@ -110,6 +111,9 @@ fn step_text(status: &Json) -> String {
     let percent = lowest_progress_percent(status);
     match field(status, "step").as_str() {
         "none" if has_pending_change(status) => "requested, but not started yet".into(),
+        "none" if status["restoring"] == true => {
+            "none in progress, but anti-entropy is still restoring data".into()
+        }
         "none" => "none in progress".into(),
         "streaming" => format!("step 1 of 2, streaming data to the new replicas ({percent} % done)"),
         "joint" => format!(

@@ -251,6 +251,9 @@ fn status(node: &Node) -> Reply {
         .or_else(|| unconfirmed_failure_reason(&control, topology))
         .filter(|_| is_changing)
         .or_else(|| control.transition_blocked_reason.as_ref().map(ToString::to_string));
+    // Anti-entropy is sure to complete only if all replicas are up.
+    let is_restoring = topology.current_members().any(|member| node.has_incomplete_slots(member.id))
+        && topology.current_members().all(|member| member.id == node.id || node.peers.is_up(member.id));
     let nodes = topology.members.values().filter_map(|member| {
         let progress = progress(node, &control, plan.epoch, member.id);
         let state = topology.member_state(member.id)?;
@@ -273,6 +276,7 @@ fn status(node: &Node) -> Reply {
         ("epoch", number(plan.epoch)),
         ("step", Reply::text(step)),
         ("changing", Reply::Boolean(is_changing)),
+        ("restoring", Reply::Boolean(is_restoring)),
         ("waiting", wait_reason.map_or(Reply::Null, Reply::text)),
         ("replication-factor", number(u64::from(plan.layout.replication_factor))),
         ("requested-replication-factor", number(u64::from(desired_layout.replication_factor))),
