@@ -44,9 +44,6 @@ pub(crate) struct Entry<H: Host> {
     pub(crate) request: Request,
     /// The replies of the latest attempt, for the transactions that it has run.
     pub(crate) replies: Vec<Reply>,
-    /// The reply of a *stopped* transaction: one that has timed out, or whose script was killed. That
-    /// transaction and the later ones have been removed from `request`.
-    stop_reply: Option<Reply>,
     /// Charges the request's arguments to the memory budget while the request waits for another batch.
     pub(crate) queued_memory: Option<Box<H::AttemptState>>,
     sender: oneshot::Sender<Vec<Reply>>,
@@ -54,22 +51,11 @@ pub(crate) struct Entry<H: Host> {
 
 impl<H: Host> Entry<H> {
     pub(crate) fn new(host: H, request: Request, sender: oneshot::Sender<Vec<Reply>>) -> Entry<H> {
-        Entry { host, request, replies: Vec::new(), stop_reply: None, queued_memory: None, sender }
-    }
-
-    /// Removes all transactions but the first. They get no reply, so `Executor::submit` submits them again.
-    pub(crate) fn keep_first_transaction(&mut self) {
-        if self.request.transactions.len() > 1 {
-            self.request.transactions.truncate(1);
-            self.stop_reply = None;
-        }
+        Entry { host, request, replies: Vec::new(), queued_memory: None, sender }
     }
 
     /// Sends `replies` to the client.
-    pub(crate) fn finish(mut self) {
-        if self.replies.len() == self.request.transactions.len() {
-            self.replies.extend(self.stop_reply);
-        }
+    pub(crate) fn finish(self) {
         // The receiver is gone only if the worker is stopping.
         let _ = self.sender.send(self.replies);
     }
@@ -93,6 +79,9 @@ pub(crate) enum BatchResult {
     Failed(Reply),
     /// At least one transaction needs this large collection, which this node does not store.
     RemoteCollection(KeyBuf),
+    /// A transaction has timed out, or its script was killed. `reply` is its final reply. That transaction
+    /// and the later ones have been removed from the request of the entry at `entry_index`.
+    Stopped { entry_index: usize, reply: Reply },
 }
 
 /// Runs `entries`, which have the same consistency levels and the same [`Batching`]. An entry that ends early
@@ -153,7 +142,7 @@ impl<H: Host> Batch<'_, H> {
             match attempt.interruption.take() {
                 Some(Interruption::Failed(error)) => return BatchResult::Failed(error),
                 Some(Interruption::RemoteCollection(key)) => return BatchResult::RemoteCollection(key),
-                Some(Interruption::Stopped) => self.remove_stopped_transaction(),
+                Some(Interruption::Stopped) => return self.remove_stopped_transaction(),
                 Some(Interruption::StaleRead) => {
                     // Reads at the client's level wait for other transactions, which may need these locks.
                     self.retry_id.into_iter().for_each(|retry_id| host.release_retry_locks(retry_id));
@@ -196,11 +185,10 @@ impl<H: Host> Batch<'_, H> {
         self.preload(attempt).await;
         let (mut now, mut reply_bytes, mut is_full) = (self.host.time(), 0, false);
         let started_at = now.mono;
-        for Entry { host, request, replies, stop_reply, .. } in self.entries.iter_mut() {
+        for Entry { host, request, replies, .. } in self.entries.iter_mut() {
             replies.reserve(request.transactions.len());
             for transaction in &request.transactions {
-                // The reply of a stopped transaction can be sent only after the replies of all earlier ones.
-                if attempt.is_interrupted() || is_full && stop_reply.is_none() {
+                if attempt.is_interrupted() || is_full {
                     return;
                 }
                 attempt.begin_transaction(now);
@@ -229,12 +217,14 @@ impl<H: Host> Batch<'_, H> {
     }
 
     /// Removes the transaction that ran last, and the later ones of its request.
-    fn remove_stopped_transaction(&mut self) {
-        let entry =
-            self.entries.iter_mut().rfind(|entry| !entry.replies.is_empty()).expect("a transaction has run");
-        entry.stop_reply = entry.replies.pop();
-        entry.request.transactions.truncate(entry.replies.len());
-        self.entries.extract_if(.., |entry| entry.request.transactions.is_empty()).for_each(Entry::finish);
+    fn remove_stopped_transaction(&mut self) -> BatchResult {
+        let mut entries = self.entries.iter_mut().enumerate().rev();
+        let stopped = entries.find_map(|(entry_index, entry)| {
+            let reply = entry.replies.pop()?;
+            entry.request.transactions.truncate(entry.replies.len());
+            Some(BatchResult::Stopped { entry_index, reply })
+        });
+        stopped.expect("a transaction has run")
     }
 
     /// Fails the forwarded requests that were delayed, and for which the client's node is [no longer

@@ -286,19 +286,23 @@ impl<H: Host> Executor<H> {
         let result = batch::run(&mut entries).await;
         let (is_single, mut moves) = (batch::transaction_count(&entries) == 1, Vec::new());
         let should_split = match result {
-            BatchResult::Done => false,
+            BatchResult::Done | BatchResult::Stopped { .. } => false,
             BatchResult::TooSlow | BatchResult::Failed(_) => !is_single,
             // Requests with the same first key would only form the same batch again.
             BatchResult::Conflict(_) | BatchResult::RemoteCollection(_) => {
                 entries.array_windows().any(|[a, b]| a.request.keys().next() != b.request.keys().next())
             }
         };
-        for mut entry in entries {
+        for (index, mut entry) in entries.into_iter().enumerate() {
             let request = &mut entry.request;
             let quorum_mode = request.options.levels.quorum_mode;
             match &result {
                 BatchResult::Done if entry.replies.is_empty() => self.enqueue(entry),
                 BatchResult::Done => entry.finish(),
+                BatchResult::Stopped { entry_index, reply } if *entry_index == index => {
+                    entry.host.clone().spawn(Rc::clone(self).finish_stopped(entry, reply.clone()));
+                }
+                BatchResult::Stopped { .. } => self.enqueue(entry),
                 BatchResult::Failed(error) if is_single => entry.fail(error.clone()),
                 BatchResult::RemoteCollection(key) if is_single => {
                     request.is_pinned = true;
@@ -329,12 +333,25 @@ impl<H: Host> Executor<H> {
                 }
                 // Run one transaction at a time, because together they may have exhausted the memory budget.
                 BatchResult::Failed(_) | BatchResult::RemoteCollection(_) | BatchResult::TooSlow => {
-                    entry.keep_first_transaction();
+                    // The other transactions get no reply, so `submit` submits them again.
+                    request.transactions.truncate(1);
                     moves.extend(Box::pin(self.run_batch(vec![entry])).await);
                 }
             }
         }
         moves
+    }
+
+    /// Runs all transactions of `entry`, and then appends the `reply` of the stopped transaction that followed
+    /// them. If `entry` finished with fewer replies, the stopped transaction would be submitted again.
+    async fn finish_stopped(self: Rc<Self>, mut entry: Entry<H>, reply: Reply) {
+        while !entry.request.transactions.is_empty() {
+            let replies = self.run_here(&entry.host, entry.request.clone()).await;
+            entry.request.transactions.drain(..replies.len());
+            entry.replies.extend(replies);
+        }
+        entry.replies.push(reply);
+        entry.finish();
     }
 
     /// Continues `entry` on `node`, or on this node if `node` is `None`.

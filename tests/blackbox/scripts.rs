@@ -140,6 +140,24 @@ fn killing_one_script_of_an_exec_discards_the_whole_transaction() {
 }
 
 #[test]
+fn a_killed_script_does_not_run_again_if_an_earlier_script_of_its_pipeline_fails() {
+    let cluster = Cluster::start(1);
+    let (mut client, mut admin) = (cluster.client(0), cluster.client(0));
+    // The kill discards the batch, so the first script runs again. It then finds the flag, and times out.
+    let scripts = ["while redis.call('EXISTS', 'flag') == 1 do end", ENDLESS_SCRIPT];
+    client
+        .send_raw(&scripts.map(|script| encode(&[b"EVAL", script.as_bytes(), b"1", b"key"])).concat())
+        .unwrap();
+    let endless_sha = Some(sha1hex(ENDLESS_SCRIPT.as_bytes()));
+    eventually_equals("the second script is running", &endless_sha, || running_script(&mut admin));
+    for line in ["SET flag 1", "SCRIPT KILL", "CONFIG SET script-timeout-ms 200"] {
+        assert_eq!(admin.run(line), Reply::ok());
+    }
+    client.receive().unwrap();
+    assert!(client.receive().unwrap().error().contains("killed"));
+}
+
+#[test]
 fn the_commands_of_an_exec_share_one_time_limit() {
     let cluster = Cluster::start_with(1, &["--script-timeout-ms", "200"]);
     let mut client = cluster.client(0);
