@@ -13,7 +13,7 @@ use gyre_commands::environment::{Environment, TryServe, Wait};
 use gyre_commands::error::ErrorCode;
 use gyre_commands::footprint::Footprint;
 use gyre_commands::stream::NEWEST_ENTRY;
-use gyre_commands::{CommandError, Keyspace, table};
+use gyre_commands::{CommandError, Flags, Keyspace, table};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 use tokio::time::Instant;
@@ -94,16 +94,24 @@ pub async fn wait(
     while !is_ending() {
         let mut conditions = Vec::new();
         if kind == ElementKind::Stream {
-            for key in keys {
-                let reply = Keyspace::query(cx, NEWEST_ENTRY, key, &[]).await?;
-                let timestamp =
-                    if let Reply::Integer(timestamp) = reply { timestamp.cast_unsigned() } else { 0 };
-                conditions.push(WaitCondition { kind, last_seen_entry: Some(timestamp) });
+            let read_and_retry = async {
+                for key in keys {
+                    let reply = Keyspace::query(cx, NEWEST_ENTRY, key, &[]).await?;
+                    let timestamp =
+                        if let Reply::Integer(timestamp) = reply { timestamp.cast_unsigned() } else { 0 };
+                    conditions.push(WaitCondition { kind, last_seen_entry: Some(timestamp) });
+                }
+                // The wait below ends only for entries that are newer than those just read. So retry first,
+                // in case an entry was added between the last attempt and that read.
+                attempt().await
+            };
+            let result = read_and_retry.await;
+            if ends_wait(cx, request, keys, kind, &result).await {
+                return result;
             }
-            // The wait below ends only for entries that are newer than those just read. So retry first, in
-            // case an entry was added between the last attempt and that read.
-            if let Some(reply) = attempt().await? {
-                return Ok(Some(reply));
+            if !matches!(result, Ok(None)) {
+                // The failed attempt may have missed an entry, so any entry must end the wait.
+                conditions = vec![WaitCondition { kind, last_seen_entry: Some(0) }; keys.len()];
             }
         }
         conditions.resize(keys.len(), WaitCondition { kind, last_seen_entry: None });
@@ -135,21 +143,8 @@ pub async fn wait(
             break;
         }
         let result = attempt().await;
-        let code = match &result {
-            Ok(None) => continue,
-            // A transaction returns its error as a reply, because it may have run on another node.
-            Ok(Some(Reply::Error(message))) => ErrorCode::decode(message),
-            Ok(Some(_)) => return result,
-            Err(error) => error.into(),
-        };
-        match code {
-            // A key was given a value of another type during the wait. Keep waiting, because the key may
-            // later hold a collection of `kind`.
-            ErrorCode::WrongType if !any_key_has_kind(cx, keys, kind).await => {}
-            // The attempt had no effect. Retry until the unavailable node is back, or another node becomes
-            // the key's primary.
-            ErrorCode::Unavailable => tokio::time::sleep(RETRY_DELAY).await,
-            _ => return result,
+        if ends_wait(cx, request, keys, kind, &result).await {
+            return result;
         }
     }
     // The client has disconnected, or the node is stopping. Do not retry, because a popped element would be
@@ -157,6 +152,38 @@ pub async fn wait(
     // would not arrive either.
     connection.session.borrow_mut().start_closing();
     Ok(None)
+}
+
+/// Whether the `result` of an attempt is sent to the blocked client. If the attempt must be retried later,
+/// first waits for [`RETRY_DELAY`].
+async fn ends_wait(
+    cx: &CommandContext,
+    request: &OwnedArgs,
+    keys: &[&[u8]],
+    kind: ElementKind,
+    result: &Result<Option<Reply>, CommandError>,
+) -> bool {
+    let code = match result {
+        // A transaction returns its error as a reply, because it may have run on another node.
+        Ok(Some(Reply::Error(message))) => ErrorCode::decode(message),
+        Ok(reply) => return reply.is_some(),
+        Err(error) => error.into(),
+    };
+    match code {
+        // A key was given a value of another type during the wait. Keep waiting, because the key may later
+        // hold a collection of `kind`. A consumer of a stream does not, because its group no longer exists.
+        ErrorCode::WrongType => {
+            let is_write = table::resolve(request.args()).is_ok_and(|spec| spec.flags.contains(Flags::WRITE));
+            kind == ElementKind::Stream && is_write || any_key_has_kind(cx, keys, kind).await
+        }
+        // The attempt had no effect. Retry until the unavailable node is back, or another node becomes the
+        // key's primary.
+        ErrorCode::Unavailable => {
+            tokio::time::sleep(RETRY_DELAY).await;
+            false
+        }
+        _ => true,
+    }
 }
 
 /// Whether one of `keys` is a collection of `kind`.

@@ -225,6 +225,30 @@ fn the_node_closes_the_connection_at_once_if_a_blocked_client_hangs_up() {
 }
 
 #[test]
+fn blocked_clients_keep_waiting_while_their_keys_have_no_quorum() {
+    let mut cluster = Cluster::start_with(3, &["--quorum-mode", "strict"]);
+    let mut producer = cluster.client(0);
+    producer.run("XGROUP CREATE s g 0 MKSTREAM");
+    let lines = ["BLPOP l 0", "XREAD BLOCK 0 STREAMS s 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"];
+    let consumers = lines.map(|line| {
+        let mut consumer = cluster.client(0);
+        consumer.send_raw(&encode_line(line)).unwrap();
+        consumer
+    });
+    eventually_equals("the clients block", &"3".to_owned(), || producer.info("clients", "blocked_clients"));
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    // A blocked command retries at least once in this time.
+    std::thread::sleep(Duration::from_secs(3));
+    cluster.nodes[1..].iter_mut().for_each(Node::restart);
+    for line in ["RPUSH l job", "XADD s * job 1"] {
+        eventually_equals(line, &false, || matches!(producer.run(line), Reply::Error(_)));
+    }
+    for mut consumer in consumers {
+        assert!(!consumer.receive().unwrap().array().is_empty());
+    }
+}
+
+#[test]
 fn clients_wait_instead_of_failing_when_they_exceed_the_limit_of_operations() {
     // Together, the clients send more than the 65,536 operations that a coordinator accepts.
     const CLIENTS: usize = 300;
