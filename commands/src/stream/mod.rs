@@ -276,21 +276,29 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
-    // The stream's last ID is the maximum of the last IDs that are stored for each primary rank, so every
-    // stored ID that is greater than `id` must be lowered.
+    let max_deleted_id =
+        if max_deleted_id == Id::ZERO { stream_header.max_deleted_id } else { max_deleted_id };
+    // Each of the two IDs is the maximum of the IDs that are stored for the primary ranks, so every stored ID
+    // that exceeds the requested one must be lowered.
+    let is_too_high = |header: &StreamHeader| header.last_id > id || header.max_deleted_id > max_deleted_id;
     let ranks_to_lower: Vec<u8> =
-        StreamHeader::all(key).filter(|(_, header)| header.last_id > id).map(|(rank, _)| rank).collect();
+        StreamHeader::all(key).filter(|(_, header)| is_too_high(header)).map(|(rank, _)| rank).collect();
     // Clear the ID ranges that `xadd` has recorded for late entries, because new entries may now fall into
     // them.
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
-    ranks_to_lower.into_iter().for_each(|rank| StreamHeader::update(key, rank, |header| header.last_id = id));
+    for rank in ranks_to_lower {
+        StreamHeader::update(key, rank, |header| {
+            header.last_id = header.last_id.min(id);
+            header.max_deleted_id = header.max_deleted_id.min(max_deleted_id);
+        });
+    }
     StreamHeader::update(key, key.primary_rank(), |header| {
         // The stream's number of entries added is the sum over all primary ranks, so this rank stores the
         // requested number minus what the other ranks have counted.
         let added_by_other_ranks = stream_header.entries_added.wrapping_sub(header.entries_added);
         *header = StreamHeader {
             last_id: id,
-            max_deleted_id: if max_deleted_id == Id::ZERO { header.max_deleted_id } else { max_deleted_id },
+            max_deleted_id,
             entries_added: entries_added.map_or(header.entries_added, |entries_added| {
                 entries_added.wrapping_sub(added_by_other_ranks)
             }),

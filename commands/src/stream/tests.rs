@@ -134,6 +134,18 @@ impl Side {
     }
 }
 
+#[test]
+fn xsetid_lowers_the_ids_that_an_earlier_primary_has_stored() {
+    let mut side = Side::new(0);
+    side.run(1, "xadd 9 a 1");
+    side.run(2, "xdel 9");
+    side.rank = 1;
+    side.run(3, "xsetid 9 maxdeletedid 2");
+    // `XSETID` rejects an ID that is below the highest deleted ID.
+    side.run(4, "xsetid 3");
+    assert_eq!(side.run(5, "xadd 4 a 1").0, CommandReply::bytes(b"4-0"));
+}
+
 /// The IDs of the entries that `reply` lists.
 fn entry_ids(reply: &CommandReply) -> Vec<Vec<u8>> {
     let CommandReply::Array(entries) = reply else { return Vec::new() };
