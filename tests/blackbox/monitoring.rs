@@ -119,3 +119,16 @@ fn the_slow_log_shows_the_arguments_of_every_kind_of_command() {
     let logged: Vec<String> = client.run("SLOWLOG GET 100").array().into_iter().map(line_of).collect();
     assert!(lines.iter().all(|line| logged.iter().any(|entry| entry == line)), "{logged:?}");
 }
+
+#[test]
+fn every_kind_of_command_counts_its_errors() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    client.run("SADD key member");
+    for (line, count) in
+        ["GET key", "STRLEN key", "INCR key", "LLEN key", "LMOVE key b LEFT LEFT"].iter().zip(1..)
+    {
+        client.run(line);
+        assert_eq!(client.info("errorstats", "errorstat_WRONGTYPE"), format!("count={count}"), "{line}");
+    }
+}

@@ -71,6 +71,9 @@ impl Session {
         self.connections.metrics.count_lookup(record.is_live(now));
         let request = request.filter(|_| !matches!(pending.shape, ReplyShape::Value));
         let Some(RetainedRequest { arguments, .. }) = request else {
+            if record.collection_kind(now).is_some() {
+                self.count_failure(pending.command, &RmwError::WrongType.to_string());
+            }
             self.pipeline.complete_with_value(sequence, record, now);
             return self.record_completion(sequence, pending.command, pending.started_us, tick);
         };
