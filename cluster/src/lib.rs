@@ -31,6 +31,7 @@ pub mod topology;
 pub mod tracking;
 pub mod transaction;
 pub mod transition;
-pub mod wire;
+
+pub use gyre_storage::wire;
 
 pub use gyre_commands::rmw;

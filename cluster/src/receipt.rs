@@ -81,12 +81,8 @@ impl Receipt {
         });
     }
 
-    /// Decodes the receipt at the start of `bytes`, and returns it with the remaining bytes.
-    ///
-    /// # Errors
-    /// [`Malformed`] if the bytes are truncated or the range of ledger entries is empty.
-    pub fn decode(bytes: &[u8]) -> Result<(Receipt, &[u8]), Malformed> {
-        let mut reader = Reader::new(bytes);
+    /// Reads the output of [`Receipt::encode`].
+    pub fn read(reader: &mut Reader<'_>) -> Result<Receipt, Malformed> {
         let ack_count = reader.u8()?;
         let pending_entries = reader.option(|reader| {
             let ledger =
@@ -94,7 +90,7 @@ impl Receipt {
             let (first, last) = (reader.u64()?, reader.u64()?);
             if first <= last { Ok(LedgerRange { ledger, first, last }) } else { Err(Malformed) }
         })?;
-        Ok((Receipt { ack_count, pending_entries }, reader.take_remaining()))
+        Ok(Receipt { ack_count, pending_entries })
     }
 }
 
@@ -112,9 +108,12 @@ mod tests {
         for receipt in [Receipt::UNKNOWN, pending_receipt(2, 7, 5, 9)] {
             let mut bytes = Vec::new();
             receipt.encode(&mut bytes);
-            assert!((0..bytes.len()).all(|length| Receipt::decode(&bytes[..length]).is_err()));
+            assert!(
+                (0..bytes.len()).all(|length| Receipt::read(&mut Reader::new(&bytes[..length])).is_err())
+            );
             bytes.push(42);
-            assert_eq!(Receipt::decode(&bytes), Ok((receipt, &[42][..])));
+            let mut reader = Reader::new(&bytes);
+            assert_eq!((Receipt::read(&mut reader), reader.take_remaining()), (Ok(receipt), &[42][..]));
         }
     }
 

@@ -4,7 +4,8 @@
 
 use std::io::{self, BufRead, Write};
 
-use gyre_commands::{CollectionError, Combiner, CommandEnv, CommandReply, KeyView, table};
+use gyre_commands::{Combiner, CommandEnv, CommandError, CommandResult, KeyView, table};
+use gyre_protocol::Reply;
 
 #[path = "../src/testing/keys.rs"]
 mod keys;
@@ -18,31 +19,32 @@ fn main() -> io::Result<()> {
             Some((name, args)) if !name.is_empty() => keys.run(name, args),
             _ => {
                 keys = keys::Keyspace::default();
-                Ok(CommandReply::Ok)
+                Ok(Reply::Ok)
             }
         };
-        let text = reply.map_or_else(|error| format!("-{}", error.message()), |reply| format_reply(&reply));
+        let text = reply.map_or_else(|error| format!("-{error}"), |reply| format_reply(&reply));
         writeln!(io::stdout(), "{text}")?;
     }
     Ok(())
 }
 
 /// Formats a reply as one line of space-separated values, each prefixed with a RESP type character.
-fn format_reply(reply: &CommandReply) -> String {
+fn format_reply(reply: &Reply) -> String {
     match reply {
-        CommandReply::Nil | CommandReply::NilArray => "_".to_owned(),
-        CommandReply::Ok => "+OK".to_owned(),
-        CommandReply::Integer(number) => format!(":{number}"),
-        CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes) => {
+        Reply::Null | Reply::NullArray => "_".to_owned(),
+        Reply::Ok => "+OK".to_owned(),
+        Reply::Integer(number) => format!(":{number}"),
+        Reply::Bulk(bytes) | Reply::Decimal(bytes) => {
             bytes.iter().fold("$".to_owned(), |text, byte| format!("{text}{byte:02x}"))
         }
-        CommandReply::Double(number) => format!(",{number:e}"),
-        CommandReply::Array(items)
-        | CommandReply::Map(items)
-        | CommandReply::Set(items)
-        | CommandReply::Pairs(items) => items
+        Reply::Double(number) => format!(",{number:e}"),
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            format_reply(&Reply::Array(pairs.iter().cloned().flat_map(<[Reply; 2]>::from).collect()))
+        }
+        Reply::Array(items) | Reply::Set(items) => items
             .iter()
             .fold(format!("*{}", items.len()), |text, item| format!("{text} {}", format_reply(item))),
+        other => unreachable!("no collection command returns {other:?}"),
     }
 }
 

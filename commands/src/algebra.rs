@@ -6,14 +6,15 @@
 
 use std::collections::BTreeSet;
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{is_keyword, parse_at_least, parse_element_count};
 use crate::collection::CollectionCommand;
+use crate::error::CommandError;
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::{all_sources, destination_and_sources};
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{counted_keys, key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::{KeyPositions, MultiKeyResult};
@@ -64,77 +65,75 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// set), or nil if there is no such member.
 pub(crate) const PROBE: CollectionCommand = CollectionCommand::internal("gyre.probe", |key, args| {
     let kind = SourceKey::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
-    let (ids, _) = args.first().ok_or(CollectionError::SYNTAX)?.as_chunks();
+    let (ids, _) = args.first().ok_or(CommandError::SYNTAX)?.as_chunks();
     let members = ids.iter().map(|id| key.get_by_id(ElementId { kind, raw: u128::from_le_bytes(*id) }));
-    let value = |member: &Element| CommandReply::bytes(member.value());
-    Ok(CommandReply::Array(members.map(|member| member.map_or(CommandReply::Nil, value)).collect()))
+    let value = |member: &Element| Reply::bulk(member.value());
+    Ok(Reply::Array(members.map(|member| member.map_or(Reply::Null, value)).collect()))
 });
 
 /// The internal command `gyre.ids key start count`: returns the IDs of up to `count` members, from index
 /// `start` on, in the form that [`PROBE`] takes.
 pub(crate) const MEMBER_IDS: CollectionCommand = CollectionCommand::internal("gyre.ids", |key, args| {
     let kind = SourceKey::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
-    let [start, count] = args else { return Err(CollectionError::SYNTAX) };
+    let [start, count] = args else { return Err(CommandError::SYNTAX) };
     let members =
         key.iter(kind, parse_element_count(start)?.min(key.len(kind))).take(parse_element_count(count)?);
-    Ok(CommandReply::Bytes(members.flat_map(|member| member.id.raw.to_le_bytes()).collect()))
+    Ok(Reply::Bulk(members.flat_map(|member| member.id.raw.to_le_bytes()).collect()))
 });
 
 /// `SINTER key …`.
-fn sinter(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sinter(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     Ok(reply_with(intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERSTORE destination key …`.
-fn sinterstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sinterstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     Ok(store_as_set(intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
-fn sintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(MultiKeyResult::reply_only(CommandReply::count(intersect(&set_sources(keys)?).take(limit).count())))
+    Ok(MultiKeyResult::reply_only(Reply::count(intersect(&set_sources(keys)?).take(limit).count())))
 }
 
 /// Parses `[LIMIT limit]` into the maximum number of members to count. As in Redis, 0 means no limit.
-pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
+pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CommandError> {
     let mut limit = 0;
     for option in options.chunks(2) {
         match option {
             [name, value] if is_keyword(name, "limit") => {
                 limit = parse_at_least(0, value, "ERR LIMIT can't be negative")?;
             }
-            _ => return Err(CollectionError::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     Ok(if limit == 0 { usize::MAX } else { limit })
 }
 
 /// `SUNION key …`.
-fn sunion(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sunion(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     Ok(reply_with(union(&set_sources(keys)?)))
 }
 
 /// `SUNIONSTORE destination key …`.
-fn sunionstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sunionstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     Ok(store_as_set(union(&set_sources(keys)?)))
 }
 
 /// `SDIFF key …`: the members of the first set that are in no other set.
-fn sdiff(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sdiff(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     Ok(reply_with(diff(&set_sources(keys)?)))
 }
 
 /// `SDIFFSTORE destination key …`.
-fn sdiffstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sdiffstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     Ok(store_as_set(diff(&set_sources(keys)?)))
 }
 
 /// A result that replies with `members`, and stores nothing.
 fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
-    MultiKeyResult::reply_only(CommandReply::Set(
-        members.map(|member| CommandReply::bytes(member.name())).collect(),
-    ))
+    MultiKeyResult::reply_only(Reply::Set(members.map(|member| Reply::bulk(member.name())).collect()))
 }
 
 /// A result that stores `members` as a set at the destination key, and replies with the size of that set.
@@ -146,11 +145,11 @@ fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResul
 }
 
 /// Finds the positions of the keys in arguments of the form `numkeys key … [options]`.
-fn key_positions_from_numkeys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
-    let (numkeys, args_after_numkeys) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+fn key_positions_from_numkeys(args: &[&[u8]]) -> Result<KeyPositions, CommandError> {
+    let (numkeys, args_after_numkeys) = args.split_first().ok_or(CommandError::SYNTAX)?;
     let numkeys = parse_at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
     if numkeys > args_after_numkeys.len() {
-        return Err(CollectionError::text("ERR Number of keys can't be greater than number of args"));
+        return Err(CommandError::text("ERR Number of keys can't be greater than number of args"));
     }
     Ok(KeyPositions { destination: None, sources: 1..1 + numkeys })
 }
@@ -164,9 +163,9 @@ pub(crate) struct SourceKey<'a> {
 
 impl<'a> SourceKey<'a> {
     /// Interprets `key` as the first of `kinds` that matches its type. A missing key is an empty source.
-    pub(crate) fn new(key: &'a KeyView, kinds: &[ElementKind]) -> Result<SourceKey<'a>, CollectionError> {
+    pub(crate) fn new(key: &'a KeyView, kinds: &[ElementKind]) -> Result<SourceKey<'a>, CommandError> {
         let kind = kinds.iter().copied().find(|kind| key.check_kind(*kind).is_ok());
-        kind.map(|kind| SourceKey { key, kind }).ok_or(CollectionError::WrongType)
+        kind.map(|kind| SourceKey { key, kind }).ok_or(CommandError::WRONG_TYPE)
     }
 
     /// This source's element that has the same name as `element`, if any. `element` may come from another
@@ -186,7 +185,7 @@ impl<'a> SourceKey<'a> {
 }
 
 /// Interprets each of `keys` as a set. Fails if a key holds another type.
-fn set_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CollectionError> {
+fn set_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CommandError> {
     keys.iter().map(|key| SourceKey::new(key, &[ElementKind::Set])).collect()
 }
 
@@ -243,7 +242,7 @@ mod tests {
 
     fn stored_members(result: MultiKeyResult) -> BTreeSet<u8> {
         let stored = result.new_collection.unwrap().elements;
-        assert_eq!(result.reply, CommandReply::count(stored.len()));
+        assert_eq!(result.reply, Reply::count(stored.len()));
         stored.into_iter().map(|(name, _)| name[0]).collect()
     }
 
@@ -278,7 +277,7 @@ mod tests {
         for command in COMMANDS {
             let result =
                 (command.combiner().unwrap().run)(&[empty_key_view(1), hash.clone()], &[b"2", b"a", b"b"]);
-            assert_eq!(result, Err(CollectionError::WrongType), "{}", command.name);
+            assert_eq!(result, Err(CommandError::WRONG_TYPE), "{}", command.name);
         }
     }
 
@@ -292,7 +291,7 @@ mod tests {
             prop_assert_eq!(stored_members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);
             prop_assert_eq!(stored_members(sdiffstore(&keys, &[]).unwrap()), &(&a - &b) - &c);
             let args = [&b"3"[..], b"a", b"b", b"c", b"limit", &limit.to_string().into_bytes()];
-            prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, CommandReply::count(common.len().min(limit)));
+            prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, Reply::count(common.len().min(limit)));
             prop_assert_eq!(stored_members(sinterstore(&keys, &[]).unwrap()), common);
         }
     }

@@ -8,35 +8,35 @@ use gyre_storage::parse_integer;
 use rustc_apfloat::ieee::Double;
 use rustc_apfloat::{Float, Round};
 
-use crate::reply::CollectionError;
+use crate::error::{CommandError, text_error};
 
 /// Whether `arg` equals `keyword`, such as the name of an option, ignoring case.
 pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     arg.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-/// Parses a signed 64-bit integer.
-pub(crate) fn parse_i64(arg: &[u8]) -> Result<i64, CollectionError> {
-    parse_integer(arg).ok_or(CollectionError::NOT_AN_INTEGER)
+/// Parses a 64-bit integer in canonical decimal form, that is, without a plus sign, leading zeros or spaces.
+pub fn parse_i64(arg: &[u8]) -> Result<i64, CommandError> {
+    parse_integer(arg).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
 /// Parses a signed 64-bit integer that can be negated without overflow.
-pub(crate) fn parse_negatable_i64(arg: &[u8]) -> Result<i64, CollectionError> {
+pub(crate) fn parse_negatable_i64(arg: &[u8]) -> Result<i64, CommandError> {
     // The wording, including the missing "be", is Redis's.
     let message =
         "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
     parse_i64(arg)
-        .and_then(|number| if number == i64::MIN { Err(CollectionError::text(message)) } else { Ok(number) })
+        .and_then(|number| if number == i64::MIN { Err(CommandError::text(message)) } else { Ok(number) })
 }
 
 /// Parses an integer of at least `min`. Any other input fails with `message`.
-pub(crate) fn parse_at_least(min: i64, arg: &[u8], message: &'static str) -> Result<usize, CollectionError> {
+pub(crate) fn parse_at_least(min: i64, arg: &[u8], message: &'static str) -> Result<usize, CommandError> {
     let number = parse_integer(arg).filter(|number| *number >= min);
-    number.and_then(|number| usize::try_from(number).ok()).ok_or(CollectionError::text(message))
+    number.and_then(|number| usize::try_from(number).ok()).ok_or(CommandError::text(message))
 }
 
 /// Parses a non-negative element count. Zero is valid, although Redis's error message says "positive".
-pub(crate) fn parse_element_count(arg: &[u8]) -> Result<usize, CollectionError> {
+pub(crate) fn parse_element_count(arg: &[u8]) -> Result<usize, CommandError> {
     parse_at_least(0, arg, "ERR value is out of range, must be positive")
 }
 
@@ -59,10 +59,10 @@ pub(crate) fn indexes_to_rank_range(start: i64, stop: i64, length: usize) -> Ran
 }
 
 /// Parses a float. Rejects `nan` and values out of range.
-pub(crate) fn parse_double(arg: &[u8]) -> Result<f64, CollectionError> {
+pub(crate) fn parse_double(arg: &[u8]) -> Result<f64, CommandError> {
     match parse_like_strtod(arg) {
         Some((number, false)) => Ok(number),
-        _ => Err(CollectionError::NOT_A_FLOAT),
+        _ => Err(CommandError::NOT_A_FLOAT),
     }
 }
 
@@ -133,6 +133,15 @@ pub fn printable(argument: &[u8]) -> String {
 pub fn printable_prefix(argument: &[u8], bytes_max: usize) -> String {
     let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text.get(..bytes_max).unwrap_or(text)).into_owned()
+}
+
+/// The error for a subcommand that was given too many arguments. `name` is the subcommand, and `container` is
+/// the command that it belongs to. For `ACL LOG`, `container` is `ACL` and `name` is `LOG`.
+pub fn too_many_arguments(container: &[u8], name: &[u8]) -> CommandError {
+    let (container, name) = (printable(container).to_ascii_uppercase(), printable(name));
+    text_error(format!(
+        "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP."
+    ))
 }
 
 #[cfg(test)]

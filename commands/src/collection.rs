@@ -8,16 +8,15 @@ use gyre_protocol::Reply;
 use gyre_storage::{ElementId, ElementKind};
 
 use crate::args::is_keyword;
-use crate::error::CommandError;
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::operation::{RmwReply, put_command};
-use crate::reply::{CollectionError, CommandReply};
 
 /// The handler of a command on a single collection. `args` are normally the arguments after the key.
 ///
 /// All changes that the handler makes to the view are replicated as one row. If the compare-and-set of that
 /// row fails, the handler runs again, so its result must depend only on its arguments and on the view.
-pub type CollectionHandler = fn(&mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError>;
+pub type CollectionHandler = fn(&mut KeyView, args: &[&[u8]]) -> CommandResult;
 
 /// A command that can be sent to a primary, by name, in an [`Rmw::Collection`](crate::rmw::Rmw::Collection).
 /// It is either a client command, derived from its `CommandSpec`, or an internal step of another command.
@@ -46,9 +45,9 @@ impl CollectionCommand {
 /// and sets its random seed. The default seed of an unchanged key changes only once per millisecond, so
 /// consecutive reads would otherwise pick the same elements.
 pub(crate) const SEED: CollectionCommand = CollectionCommand::internal("gyre.seed", |key, args| {
-    let seed = args.first().and_then(|seed| seed.first_chunk()).ok_or(CollectionError::SYNTAX)?;
+    let seed = args.first().and_then(|seed| seed.first_chunk()).ok_or(CommandError::SYNTAX)?;
     key.set_random_seed(u64::from_le_bytes(*seed));
-    Ok(CommandReply::Ok)
+    Ok(Reply::Ok)
 });
 
 /// The elements that a command may access. This determines how the command runs on a large collection that is
@@ -107,9 +106,9 @@ pub(crate) fn encode_command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Extracts the result of a single command from the primary's reply, ignoring a preceding [`SEED`].
-pub(crate) fn single_result(reply: RmwReply) -> Result<CommandReply, CommandError> {
+pub(crate) fn single_result(reply: RmwReply) -> CommandResult {
     let RmwReply::Replies(results) = reply else { return Err(CommandError::SYNTAX) };
-    Ok(results.into_iter().next_back().ok_or(CommandError::SYNTAX)??)
+    results.into_iter().next_back().ok_or(CommandError::SYNTAX)?
 }
 
 impl From<RmwReply> for Reply {
@@ -119,9 +118,7 @@ impl From<RmwReply> for Reply {
             RmwReply::Nil => Reply::Null,
             RmwReply::Integer(number) => Reply::Integer(number),
             RmwReply::Bytes(bytes) => Reply::Bulk(bytes),
-            RmwReply::Replies(_) | RmwReply::Chain(..) => {
-                single_result(reply).map_or_else(Reply::from, Reply::from)
-            }
+            RmwReply::Replies(_) | RmwReply::Chain(..) => single_result(reply).unwrap_or_else(Reply::from),
         }
     }
 }

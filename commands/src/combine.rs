@@ -17,7 +17,6 @@ use crate::multi_key::{Combiner, MultiKeyResult, SourceScan};
 use crate::operation::Rmw;
 use crate::records::Records;
 use crate::replace::replace;
-use crate::reply::CommandReply;
 use crate::score;
 use crate::table::COMBINE;
 use crate::value::collection_of;
@@ -64,7 +63,7 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
     if let (Some(destination), Some(collection)) = (destination, output.new_collection) {
         replace(cx, (cx.db(), destination), false, None, collection).await?;
     }
-    Ok(Reply::from(output.reply))
+    Ok(output.reply)
 }
 
 /// Runs the read-only `command` on the primary of `key`.
@@ -73,7 +72,7 @@ async fn query_primary(
     command: CollectionCommand,
     key: &[u8],
     args: &[&[u8]],
-) -> Result<CommandReply, CommandError> {
+) -> CommandResult {
     let commands = &encode_command(command.name.as_bytes(), args);
     single_result(cx.read_on_primary(key, &Rmw::Collection { commands }).await?)
 }
@@ -128,9 +127,9 @@ async fn semi_join(
             let ids = Vec::from_iter(members.clone().flat_map(|member| member.id.raw.to_le_bytes()));
             let reply = query_primary(cx, PROBE, key, &[&ids]).await?;
             footprint.add_values(cx, reply.memory_bytes())?;
-            let CommandReply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
+            let Reply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
             for (member, value) in members.zip(values) {
-                if let CommandReply::Bytes(value) = value {
+                if let Reply::Bulk(value) = value {
                     view.add_probed(ElementId { kind: kind_of(record), raw: member.id.raw }, &value);
                 }
             }
@@ -152,7 +151,7 @@ async fn count_intersection(
         if record.is_summary() {
             return query_primary(cx, command, key, args).await;
         }
-        Ok((command.run)(&mut collection_of(record, cx), args)?)
+        (command.run)(&mut collection_of(record, cx), args)
     };
     let sources = || keys.iter().copied().zip(records.iter());
     let outer =
@@ -162,13 +161,13 @@ async fn count_intersection(
         let page_len = limit.max(start).min(PROBE_MEMBERS_MAX);
         let page = query(MEMBER_IDS, outer, &[start.to_string().as_bytes(), page_len.to_string().as_bytes()])
             .await?;
-        let CommandReply::Bytes(ids) = page else { return Err(CommandError::MALFORMED_REPLY) };
+        let Reply::Bulk(ids) = page else { return Err(CommandError::MALFORMED_REPLY) };
         let mut ids = ids.as_chunks::<{ size_of::<u128>() }>().0.to_vec();
         for source in sources().filter(|(key, _)| *key != outer.0) {
             let reply = query(PROBE, source, &[ids.as_flattened()]).await?;
-            let CommandReply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
+            let Reply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
             let mut values = values.iter();
-            ids.retain(|_| matches!(values.next(), Some(CommandReply::Bytes(_))));
+            ids.retain(|_| matches!(values.next(), Some(Reply::Bulk(_))));
         }
         (count, start) = (count + ids.len(), start + page_len);
     }

@@ -3,8 +3,9 @@
 use gyre_rdb::Value;
 use gyre_storage::{Element, ElementKind, UnixMillis};
 
+use crate::error::CommandError;
 use crate::limits::{check_group_or_consumer_name, check_pending_name_bytes};
-use crate::{CollectionError, KeyView, NewCollection, score, stream};
+use crate::{KeyView, NewCollection, score, stream};
 
 /// The collection in `key` as an RDB value, or `None` if the key holds no collection.
 pub fn to_rdb(key: &KeyView) -> Option<Value> {
@@ -36,7 +37,7 @@ pub fn to_rdb(key: &KeyView) -> Option<Value> {
 /// Fails if a group or consumer name is too long, or if the pending entries (those delivered to a consumer
 /// but not yet acknowledged) would take too much space. Each pending entry stores a copy of its consumer's
 /// name.
-pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
+pub fn check_restorable(value: &Value) -> Result<(), CommandError> {
     let Value::Stream(stream) = value else { return Ok(()) };
     for group in &stream.groups {
         check_group_or_consumer_name(&group.name)?;

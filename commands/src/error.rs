@@ -4,23 +4,24 @@ use std::borrow::Cow;
 
 use gyre_protocol::Reply;
 
-use crate::args::printable;
-use crate::operation::RmwError;
-use crate::reply::CollectionError;
-
 /// The reply of a command, or the reason why it failed.
 pub type CommandResult = Result<Reply, CommandError>;
 
 /// Why a command failed.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// A message for the client, including its error code, such as `ERR syntax error`.
+    #[error("{0}")]
     Text(Cow<'static, str>),
     /// A read-modify-write could not be applied to the key's current value.
-    Rmw(RmwError),
+    #[error(transparent)]
+    Rmw(#[from] RmwError),
     /// The cluster could not complete the operation, for example because too few replicas responded.
-    Cluster(Failure),
-    /// See [`CollectionError::InvalidOptions`].
+    #[error(transparent)]
+    Cluster(#[from] Failure),
+    /// A subcommand received invalid options. Redis's message for this error includes the command's name, so
+    /// the caller, which knows that name, replaces the error.
+    #[error("ERR unknown subcommand or wrong number of arguments")]
     InvalidOptions,
 }
 
@@ -32,6 +33,7 @@ impl CommandError {
     /// `ERR value is not an integer or out of range`.
     pub const NOT_AN_INTEGER: CommandError =
         CommandError::Text(Cow::Borrowed("ERR value is not an integer or out of range"));
+    pub(crate) const NOT_A_FLOAT: CommandError = CommandError::text("ERR value is not a valid float");
 
     /// The key holds a type that the command does not support.
     pub const WRONG_TYPE: CommandError = CommandError::Rmw(RmwError::WrongType);
@@ -41,36 +43,67 @@ impl CommandError {
     }
 }
 
-impl From<Failure> for CommandError {
-    fn from(failure: Failure) -> Self {
-        CommandError::Cluster(failure)
-    }
-}
-
-impl From<RmwError> for CommandError {
-    fn from(error: RmwError) -> Self {
-        CommandError::Rmw(error)
-    }
-}
-
 impl From<CommandError> for Reply {
     fn from(error: CommandError) -> Self {
         Reply::Error(match error {
             CommandError::Text(text) => text,
-            CommandError::Rmw(error) => Cow::Owned(error.to_string()),
-            CommandError::Cluster(failure) => Cow::Owned(failure.to_string()),
-            CommandError::InvalidOptions => CollectionError::InvalidOptions.message().to_owned().into(),
+            other => other.to_string().into(),
         })
     }
 }
 
-impl From<CollectionError> for CommandError {
-    fn from(error: CollectionError) -> Self {
-        match error {
-            CollectionError::WrongType => Self::WRONG_TYPE,
-            CollectionError::InvalidOptions => Self::InvalidOptions,
-            CollectionError::Text(text) => Self::Text(text),
-        }
+/// The reason why a read-modify-write was rejected. Displays as the error reply that the client receives.
+/// The discriminant is the error's code in peer messages, so new variants go last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, strum::FromRepr)]
+#[repr(u8)]
+pub enum RmwError {
+    /// The key's value is not a 64-bit integer. For a counter, this refers to the value in its register.
+    #[error("ERR value is not an integer or out of range")]
+    NotAnInteger = 1,
+    /// The sum overflows 64 bits.
+    #[error("ERR increment or decrement would overflow")]
+    Overflow,
+    /// The value or the increment is not a number.
+    #[error("ERR value is not a valid float")]
+    NotAFloat,
+    /// The sum of floats is not a finite number.
+    #[error("ERR increment would produce NaN or Infinity")]
+    NotFinite,
+    /// The string would exceed its maximum length.
+    #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
+    StringTooLong,
+    /// The value is longer than `SIBLING_BYTES_MAX`.
+    #[error("ERR value exceeds the maximum size of a sibling (8 MiB)")]
+    SiblingTooLong,
+    /// The key's type does not match the command.
+    #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
+    WrongType,
+    /// The causal context cannot be decoded.
+    #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
+    BadContext,
+    /// The causal context has a timestamp that is more than `max-clock-skew` ahead of the primary's clock.
+    #[error(
+        "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-skew allows"
+    )]
+    ContextAheadOfClock,
+    /// The key's name is longer than `KEY_BYTES_MAX` for a string, or longer than
+    /// `COLLECTION_KEY_BYTES_MAX` for a collection.
+    #[error(
+        "ERR key name is too long: the limit is 65536 bytes for a string and 1024 bytes for a collection"
+    )]
+    KeyTooLong,
+    /// The key's name is stored again with every element, and in this write those copies would exceed
+    /// [`gyre_storage::REPEATED_NAME_BYTES_MAX`].
+    #[error(
+        "ERR key name length times number of elements exceeds 64 MiB: use a shorter name, or write fewer elements at once"
+    )]
+    KeyNameCopiesTooLarge,
+}
+
+impl RmwError {
+    /// Whether the write exceeds one of Gyre's limits on key names. Redis has no such limits.
+    pub fn exceeds_key_name_limit(self) -> bool {
+        matches!(self, RmwError::KeyTooLong | RmwError::KeyNameCopiesTooLarge)
     }
 }
 
@@ -135,15 +168,6 @@ pub enum Failure {
 /// An error whose message is built at run time. `text` must begin with the error code, such as `ERR`.
 pub fn text_error(text: String) -> CommandError {
     CommandError::Text(Cow::Owned(text))
-}
-
-/// The error for a subcommand that was given too many arguments. `name` is the subcommand, and `container` is
-/// the command that it belongs to. For `ACL LOG`, `container` is `ACL` and `name` is `LOG`.
-pub fn too_many_arguments(container: &[u8], name: &[u8]) -> CommandError {
-    let (container, name) = (printable(container).to_ascii_uppercase(), printable(name));
-    text_error(format!(
-        "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP."
-    ))
 }
 
 /// A classification of error replies, for callers that handle some errors specially: blocking commands such

@@ -3,9 +3,10 @@
 
 use gyre_protocol::{Args, ArgsIter, OwnedArgs, Reply};
 
+use crate::args::too_many_arguments;
 use crate::collection::single_result;
 use crate::combine::combine;
-use crate::error::{CommandError, CommandResult, too_many_arguments};
+use crate::error::{CommandError, CommandResult};
 use crate::gather::sum;
 use crate::keyspace::Keyspace;
 use crate::operation::{Rmw, put_command};
@@ -81,7 +82,7 @@ async fn run_on_collection(
         let mut commands = Vec::new();
         put_command(&mut commands, spec.name.as_bytes(), args);
         let reply = cx.rmw(cx.db(), key, &Rmw::Collection { commands: &commands }).await?;
-        return Ok(single_result(reply)?.into());
+        return single_result(reply);
     }
     let command = spec.collection_command().expect("the caller has matched a collection handler");
     cx.query(command, key, &Vec::from_iter(args)).await

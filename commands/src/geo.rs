@@ -4,14 +4,15 @@
 //! that share a prefix therefore form a rectangle on the map, called a *geohash cell*, and a search reads
 //! only the score ranges of a few such cells: see [`geohash`](crate::geohash).
 
+use gyre_protocol::Reply;
 use gyre_storage::Element;
 
 use crate::args::{is_keyword, parse_at_least, parse_double, parse_i64};
 use crate::collection::NameArgs;
+use crate::error::{CommandError, CommandResult};
 use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
 use crate::key_view::KeyView;
 use crate::multi_key::destination_and_one_source;
-use crate::reply::{CollectionError, CommandReply};
 use crate::sorted_set::{KIND, ZaddOptions, add_members, name_and_score, store_as_sorted_set};
 use crate::spec::key_spec::{key, key_after, keys};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
@@ -92,11 +93,11 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// The base-32 alphabet of geohashes.
 const BASE32_DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
 
-const MEMBER_NOT_FOUND: CollectionError = CollectionError::text("ERR could not decode requested zset member");
+const MEMBER_NOT_FOUND: CommandError = CommandError::text("ERR could not decode requested zset member");
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member …`: the number of members added, or with `CH` the
 /// number changed.
-fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> CommandResult {
     let mut options = ZaddOptions::default();
     while let Some((arg, leftover_args)) = args.split_first() {
         match arg {
@@ -109,9 +110,9 @@ fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CommandReply, Collect
     }
     let (members, leftover_args) = args.as_chunks::<3>();
     if members.is_empty() || !leftover_args.is_empty() || options.nx && options.xx {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     }
-    let members: Result<Vec<(f64, &[u8])>, CollectionError> = members
+    let members: Result<Vec<(f64, &[u8])>, CommandError> = members
         .iter()
         .map(|&[longitude, latitude, name]| Ok((parse_point(longitude, latitude)?.score(), name)))
         .collect();
@@ -119,21 +120,21 @@ fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CommandReply, Collect
 }
 
 /// `GEODIST key member1 member2 [unit]`.
-fn geodist(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+fn geodist(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[one, other, ref options @ ..] = args else { return Err(CommandError::SYNTAX) };
     let meters_per_unit = match options {
         [] => 1.0,
         [name] => parse_unit(name)?,
-        _ => return Err(CollectionError::SYNTAX),
+        _ => return Err(CommandError::SYNTAX),
     };
     key.check_kind(KIND)?;
     let points = position(key, one).zip(position(key, other));
-    Ok(points.map_or(CommandReply::Nil, |(one, other)| distance_reply(one.distance(other) / meters_per_unit)))
+    Ok(points.map_or(Reply::Null, |(one, other)| distance_reply(one.distance(other) / meters_per_unit)))
 }
 
 /// `GEOHASH key member …`: an 11-character geohash for each member. As in Redis, the last character is always
 /// `0`, because a score has only enough bits for ten characters.
-fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn geohash(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
     let text = |point: Point| {
         // Scores cover latitudes only up to about ±85°, whereas standard geohashes cover ±90°, so the
@@ -141,29 +142,27 @@ fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collection
         let bits = encode_geohash(point, 90.0) << 3;
         let digit =
             |index: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * index) & 31).ok()?).copied();
-        CommandReply::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
+        Reply::Bulk((0..10).filter_map(digit).chain([b'0']).collect())
     };
-    Ok(CommandReply::Array(
-        args.iter().map(|name| position(key, name).map_or(CommandReply::Nil, text)).collect(),
-    ))
+    Ok(Reply::Array(args.iter().map(|name| position(key, name).map_or(Reply::Null, text)).collect()))
 }
 
 /// `GEOPOS key member …`.
-fn geopos(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn geopos(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    let pair = |name: &&[u8]| position(key, name).map_or(CommandReply::NilArray, coordinates_reply);
-    Ok(CommandReply::Array(args.iter().map(pair).collect()))
+    let pair = |name: &&[u8]| position(key, name).map_or(Reply::NullArray, coordinates_reply);
+    Ok(Reply::Array(args.iter().map(pair).collect()))
 }
 
 /// `GEOSEARCH key center shape [options]`, where `center` is `FROMMEMBER member` or `FROMLONLAT longitude
 /// latitude`, and `shape` is `BYRADIUS radius unit` or `BYBOX width height unit`.
-fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     Ok(run_geosearch(key, args, None)?.reply)
 }
 
 /// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
 /// `STOREDIST`, the stored scores are the distances from the center instead of the positions.
-fn geosearchstore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn geosearchstore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     run_geosearch(source_key(keys)?, args.get(2..).unwrap_or_default(), Some(StoredScores::Positions))
 }
 
@@ -173,7 +172,7 @@ fn run_geosearch(
     key: &KeyView,
     args: &[&[u8]],
     stored_scores: Option<StoredScores>,
-) -> Result<MultiKeyResult, CollectionError> {
+) -> Result<MultiKeyResult, CommandError> {
     key.check_kind(KIND)?;
     let mut search = Search { is_geosearch: true, stored_scores, ..Search::default() };
     search.parse(key, args)?;
@@ -181,19 +180,15 @@ fn run_geosearch(
 }
 
 /// `GEORADIUS_RO key longitude latitude radius unit [options]`.
-fn georadius(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn georadius(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     Ok(search_from_point(key, args, false)?.reply)
 }
 
 /// Runs `GEORADIUS`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
-fn search_from_point(
-    key: &KeyView,
-    args: &[&[u8]],
-    may_store: bool,
-) -> Result<MultiKeyResult, CollectionError> {
+fn search_from_point(key: &KeyView, args: &[&[u8]], may_store: bool) -> Result<MultiKeyResult, CommandError> {
     key.check_kind(KIND)?;
     let &[longitude, latitude, radius, unit, ref options @ ..] = args else {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     };
     let center = Some(Center::At(parse_point(longitude, latitude)?));
     let mut search =
@@ -203,7 +198,7 @@ fn search_from_point(
 }
 
 /// `GEORADIUSBYMEMBER_RO key member radius unit [options]`.
-fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     Ok(search_from_member(key, args, false)?.reply)
 }
 
@@ -212,9 +207,9 @@ fn search_from_member(
     key: &KeyView,
     args: &[&[u8]],
     may_store: bool,
-) -> Result<MultiKeyResult, CollectionError> {
+) -> Result<MultiKeyResult, CommandError> {
     key.check_kind(KIND)?;
-    let &[name, radius, unit, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let &[name, radius, unit, ref options @ ..] = args else { return Err(CommandError::SYNTAX) };
     let mut search = Search { center: Some(Center::of_member(key, name)?), may_store, ..Search::default() };
     // Like Redis, do not validate the radius and its unit if the key does not exist.
     if key.len(KIND) > 0 {
@@ -226,7 +221,7 @@ fn search_from_member(
 
 /// Finds the positions of the keys in the arguments of `GEORADIUS` or `GEORADIUSBYMEMBER`: `source … [STORE
 /// destination | STOREDIST destination]`. If several destinations are given, the last one is used.
-fn georadius_key_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+fn georadius_key_positions(args: &[&[u8]]) -> Result<KeyPositions, CommandError> {
     // Options begin at index 4 at the earliest, after the `key member radius unit` of `GEORADIUSBYMEMBER`.
     let (mut destination, mut options) = (None, args.iter().enumerate().skip(4));
     while let Some((_, option)) = options.next() {
@@ -234,16 +229,12 @@ fn georadius_key_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionErr
             destination = options.next().map(|(index, _)| index).or(destination);
         }
     }
-    if args.is_empty() {
-        Err(CollectionError::SYNTAX)
-    } else {
-        Ok(KeyPositions { destination, sources: 0..1 })
-    }
+    if args.is_empty() { Err(CommandError::SYNTAX) } else { Ok(KeyPositions { destination, sources: 0..1 }) }
 }
 
 /// The key that the command searches, which is the only element of `keys`.
-fn source_key(keys: &[KeyView]) -> Result<&KeyView, CollectionError> {
-    keys.first().ok_or(CollectionError::SYNTAX)
+fn source_key(keys: &[KeyView]) -> Result<&KeyView, CommandError> {
+    keys.first().ok_or(CommandError::SYNTAX)
 }
 
 /// The center of a search.
@@ -255,7 +246,7 @@ enum Center {
 }
 
 impl Center {
-    fn of_member(key: &KeyView, name: &[u8]) -> Result<Center, CollectionError> {
+    fn of_member(key: &KeyView, name: &[u8]) -> Result<Center, CommandError> {
         match position(key, name) {
             Some(point) => Ok(Center::At(point)),
             None if key.len(KIND) == 0 => Ok(Center::MissingKey),
@@ -295,7 +286,7 @@ struct Search {
 }
 
 impl Search {
-    fn parse(&mut self, key: &KeyView, mut args: &[&[u8]]) -> Result<(), CollectionError> {
+    fn parse(&mut self, key: &KeyView, mut args: &[&[u8]]) -> Result<(), CommandError> {
         // If an option for the center or the shape is repeated, the last one is used. Combining `FROMMEMBER`
         // with `FROMLONLAT`, or `BYRADIUS` with `BYBOX`, is an error.
         let (mut from_member, mut from_point, mut by_radius, mut by_box) = (false, false, false, false);
@@ -347,14 +338,14 @@ impl Search {
                 (_, [_, remaining_args @ ..]) if self.may_store && is_keyword(option, "STOREDIST") => {
                     (self.stored_scores, args) = (Some(StoredScores::Distances), remaining_args);
                 }
-                _ => return Err(CollectionError::SYNTAX),
+                _ => return Err(CommandError::SYNTAX),
             }
         }
         Ok(())
     }
 
-    fn run(&self, key: &KeyView) -> Result<MultiKeyResult, CollectionError> {
-        let reject = |text: String| Err(CollectionError::Text(text.into()));
+    fn run(&self, key: &KeyView) -> Result<MultiKeyResult, CommandError> {
+        let reject = |text: String| Err(CommandError::Text(text.into()));
         let command_description = match self.stored_scores {
             _ if !self.is_geosearch => "STORE option in GEORADIUS",
             None => "GEOSEARCH",
@@ -376,11 +367,11 @@ impl Search {
             ));
         }
         if self.accepts_any_matches && self.count.is_none() {
-            return Err(CollectionError::text("ERR the ANY argument requires COUNT argument"));
+            return Err(CommandError::text("ERR the ANY argument requires COUNT argument"));
         }
         let found = self.find(key).into_iter();
         Ok(match self.stored_scores {
-            None => MultiKeyResult::reply_only(CommandReply::Array(
+            None => MultiKeyResult::reply_only(Reply::Array(
                 found.map(|found| self.format_match(found)).collect(),
             )),
             Some(StoredScores::Positions) => {
@@ -429,15 +420,15 @@ impl Search {
         matches
     }
 
-    fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> CommandReply {
-        let name = CommandReply::bytes(member.name());
+    fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> Reply {
+        let name = Reply::bulk(member.name());
         let details = [
             self.with_distance.then(|| distance_reply(distance)),
-            self.with_hash.then(|| CommandReply::Integer(truncate_to_u64(member.score()).cast_signed())),
+            self.with_hash.then(|| Reply::Integer(truncate_to_u64(member.score()).cast_signed())),
             self.with_coordinates.then(|| coordinates_reply(point)),
         ];
-        let details: Vec<CommandReply> = details.into_iter().flatten().collect();
-        if details.is_empty() { name } else { CommandReply::Array([vec![name], details].concat()) }
+        let details: Vec<Reply> = details.into_iter().flatten().collect();
+        if details.is_empty() { name } else { Reply::Array([vec![name], details].concat()) }
     }
 }
 
@@ -446,42 +437,40 @@ fn position(key: &KeyView, name: &[u8]) -> Option<Point> {
     key.score(name).map(Point::from_score)
 }
 
-fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionError> {
+fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
     let (longitude, latitude) = (parse_double(longitude)?, parse_double(latitude)?);
     Point::new(longitude, latitude).ok_or_else(|| {
-        CollectionError::Text(
-            format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into(),
-        )
+        CommandError::Text(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
     })
 }
 
 /// Parses the name of a distance unit, and returns the length of that unit in meters.
-fn parse_unit(name: &[u8]) -> Result<f64, CollectionError> {
+fn parse_unit(name: &[u8]) -> Result<f64, CommandError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
         b"km" => Ok(1000.0),
         b"ft" => Ok(0.3048),
         b"mi" => Ok(1609.34),
-        _ => Err(CollectionError::text("ERR unsupported unit provided. please use M, KM, FT, MI")),
+        _ => Err(CommandError::text("ERR unsupported unit provided. please use M, KM, FT, MI")),
     }
 }
 
 /// Parses `radius unit`. Returns the circle, and the length of the unit in meters.
-fn parse_radius(radius: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
-    let radius = parse_double(radius).map_err(|_| CollectionError::text("ERR need numeric radius"))?;
+fn parse_radius(radius: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CommandError> {
+    let radius = parse_double(radius).map_err(|_| CommandError::text("ERR need numeric radius"))?;
     if radius < 0.0 {
-        return Err(CollectionError::text("ERR radius cannot be negative"));
+        return Err(CommandError::text("ERR radius cannot be negative"));
     }
     let meters_per_unit = parse_unit(unit_name)?;
     Ok((Shape::Circle { radius: radius * meters_per_unit }, meters_per_unit))
 }
 
 /// Parses `width height unit`. Returns the rectangle, and the length of the unit in meters.
-fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
-    let width = parse_double(width).map_err(|_| CollectionError::text("ERR need numeric width"))?;
-    let height = parse_double(height).map_err(|_| CollectionError::text("ERR need numeric height"))?;
+fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CommandError> {
+    let width = parse_double(width).map_err(|_| CommandError::text("ERR need numeric width"))?;
+    let height = parse_double(height).map_err(|_| CommandError::text("ERR need numeric height"))?;
     if width < 0.0 || height < 0.0 {
-        return Err(CollectionError::text("ERR height or width cannot be negative"));
+        return Err(CommandError::text("ERR height or width cannot be negative"));
     }
     let meters_per_unit = parse_unit(unit_name)?;
     Ok((
@@ -490,16 +479,16 @@ fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Sha
     ))
 }
 
-fn distance_reply(distance: f64) -> CommandReply {
-    CommandReply::Bytes(format!("{distance:.4}").into_bytes())
+fn distance_reply(distance: f64) -> Reply {
+    Reply::Bulk(format!("{distance:.4}").into_bytes())
 }
 
-fn coordinates_reply(point: Point) -> CommandReply {
+fn coordinates_reply(point: Point) -> Reply {
     let text = |degrees: f64| {
         let text = format!("{degrees:.17}");
-        CommandReply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
+        Reply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
     };
-    CommandReply::Array(vec![text(point.longitude), text(point.latitude)])
+    Reply::Array(vec![text(point.longitude), text(point.latitude)])
 }
 
 #[cfg(test)]

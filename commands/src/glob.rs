@@ -1,6 +1,6 @@
 //! Redis's glob patterns (`KEYS`, `SCAN MATCH`, `CONFIG GET`).
 
-use crate::CollectionError;
+use crate::error::CommandError;
 
 /// Maximum length in bytes of a client's pattern, from its first `*` or `[` onward.
 const WILDCARD_PART_BYTES_MAX: usize = 512;
@@ -10,7 +10,7 @@ const WILDCARD_PART_BYTES_MAX: usize = 512;
 ///
 /// # Errors
 /// Fails if the part of the pattern that starts at the first `*` or `[` is too long.
-pub fn check_cost(pattern: &[u8]) -> Result<(), CollectionError> {
+pub fn check_cost(pattern: &[u8]) -> Result<(), CommandError> {
     let mut remaining_pattern = pattern;
     loop {
         remaining_pattern = match remaining_pattern {
@@ -19,7 +19,7 @@ pub fn check_cost(pattern: &[u8]) -> Result<(), CollectionError> {
         };
     }
     if remaining_pattern.len() > WILDCARD_PART_BYTES_MAX {
-        return Err(CollectionError::text(
+        return Err(CommandError::text(
             "ERR pattern is too long: the limit is 512 bytes from the first '*' or '['",
         ));
     }
@@ -116,7 +116,7 @@ impl<'a> Matcher<'a> {
     ///
     /// # Errors
     /// The same as for [`check_cost`].
-    pub fn new(pattern: &'a [u8]) -> Result<Matcher<'a>, CollectionError> {
+    pub fn new(pattern: &'a [u8]) -> Result<Matcher<'a>, CommandError> {
         check_cost(pattern)?;
         let mut remaining_pattern = pattern;
         while remaining_pattern.first().is_some_and(|byte| *byte != b'*') {

@@ -1,15 +1,16 @@
 //! Hash commands, such as `HSET` and `HGET`. Each field is a separately versioned element. A handler works on
 //! a `KeyView`, which holds the key's elements and buffers changes to them.
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
 
 use crate::args::parse_i64;
 use crate::collection::NameArgs;
+use crate::error::{CommandError, CommandResult};
 use crate::extended::Extended;
 use crate::key_view::KeyView;
 use crate::limits::check_repetitions;
 use crate::random::sample_reply;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -91,142 +92,139 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 const KIND: ElementKind = ElementKind::Hash;
 
 /// `HSET key field value …`: returns the number of fields added.
-fn hset(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(CommandReply::count)
+fn hset(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(Reply::count)
 }
 
 /// `HMSET key field value …`.
-fn hmset(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CommandReply::Ok)
+fn hmset(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| Reply::Ok)
 }
 
 /// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error message to
 /// return if `args` is empty, or if the last field has no value.
-fn put_all(key: &mut KeyView, args: &[&[u8]], arity_error: &'static str) -> Result<usize, CollectionError> {
+fn put_all(key: &mut KeyView, args: &[&[u8]], arity_error: &'static str) -> Result<usize, CommandError> {
     let (pairs, leftover_args) = args.as_chunks::<2>();
     if pairs.is_empty() || !leftover_args.is_empty() {
-        return Err(CollectionError::text(arity_error));
+        return Err(CommandError::text(arity_error));
     }
     key.check_kind(KIND)?;
     Ok(pairs.iter().filter(|[field, value]| key.put(KIND, field, value)).count())
 }
 
 /// `HSETNX key field value`: returns whether the field was added. An existing field is left unchanged.
-fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    let &[field, value] = args else { return Err(CollectionError::SYNTAX) };
-    Ok(CommandReply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
+    let &[field, value] = args else { return Err(CommandError::SYNTAX) };
+    Ok(Reply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
 }
 
 /// `HGET key field`.
-pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(args.first().map_or(CommandReply::Nil, |field| field_value_reply(key, field)))
+    Ok(args.first().map_or(Reply::Null, |field| field_value_reply(key, field)))
 }
 
 /// `HMGET key field …`.
-fn hmget(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hmget(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
     let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
     // Naming a large field many times could otherwise produce a reply far larger than the hash.
     check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
-    Ok(CommandReply::Array(
-        fields.into_iter().map(|field| field.map_or(CommandReply::Nil, value_reply)).collect(),
-    ))
+    Ok(Reply::Array(fields.into_iter().map(|field| field.map_or(Reply::Null, value_reply)).collect()))
 }
 
-fn field_value_reply(key: &KeyView, field: &[u8]) -> CommandReply {
-    key.get(KIND, field).map_or(CommandReply::Nil, value_reply)
+fn field_value_reply(key: &KeyView, field: &[u8]) -> Reply {
+    key.get(KIND, field).map_or(Reply::Null, value_reply)
 }
 
 /// `HDEL key field …`: returns the number of fields removed.
-fn hdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hdel(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
+    Ok(Reply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
 }
 
 /// `HEXISTS key field`.
-fn hexists(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hexists(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
+    Ok(Reply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
 }
 
 /// `HLEN key`: returns the number of fields.
-fn hlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hlen(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(key.len(KIND)))
+    Ok(Reply::count(key.len(KIND)))
 }
 
 /// `HSTRLEN key field`: returns the length of the value in bytes.
-fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
     let field = args.first().and_then(|field| key.get(KIND, field));
-    Ok(CommandReply::count(field.map_or(0, |field| field.value().len())))
+    Ok(Reply::count(field.map_or(0, |field| field.value().len())))
 }
 
 /// `HKEYS key`.
-fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::Array(key.iter(KIND, 0).map(name_reply).collect()))
+    Ok(Reply::Array(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
 /// `HVALS key`.
-fn hvals(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hvals(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::Array(key.iter(KIND, 0).map(value_reply).collect()))
+    Ok(Reply::Array(key.iter(KIND, 0).map(value_reply).collect()))
 }
 
 /// `HGETALL key`.
-fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    let mut items = Vec::with_capacity(2 * key.len(KIND));
-    key.iter(KIND, 0).for_each(|field| items.extend([name_reply(field), value_reply(field)]));
-    Ok(CommandReply::Map(items))
+    let mut items = Vec::with_capacity(key.len(KIND));
+    items.extend(key.iter(KIND, 0).map(|field| (name_reply(field), value_reply(field))));
+    Ok(Reply::Map(items))
 }
 
-fn name_reply(field: &Element) -> CommandReply {
-    CommandReply::bytes(field.name())
+fn name_reply(field: &Element) -> Reply {
+    Reply::bulk(field.name())
 }
 
-fn value_reply(field: &Element) -> CommandReply {
-    CommandReply::bytes(field.value())
+fn value_reply(field: &Element) -> Reply {
+    Reply::bulk(field.value())
 }
 
 /// `HINCRBY key field increment`.
-fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
+fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[field, increment] = args else { return Err(CommandError::SYNTAX) };
     let increment = parse_i64(increment)?;
     key.check_kind(KIND)?;
     let current_value = key.get(KIND, field).map_or(Ok(0), |field| parse_i64(field.value()));
-    let current_value =
-        current_value.map_err(|_| CollectionError::text("ERR hash value is not an integer"))?;
+    let current_value = current_value.map_err(|_| CommandError::text("ERR hash value is not an integer"))?;
     let sum = current_value.checked_add(increment);
-    let sum = sum.ok_or(CollectionError::text("ERR increment or decrement would overflow"))?;
+    let sum = sum.ok_or(CommandError::text("ERR increment or decrement would overflow"))?;
     key.put(KIND, field, sum.to_string().as_bytes());
-    Ok(CommandReply::Integer(sum))
+    Ok(Reply::Integer(sum))
 }
 
 /// `HINCRBYFLOAT key field increment`.
-fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
-    let increment = Extended::parse(increment).ok_or(CollectionError::NOT_A_FLOAT)?;
+fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[field, increment] = args else { return Err(CommandError::SYNTAX) };
+    let increment = Extended::parse(increment).ok_or(CommandError::NOT_A_FLOAT)?;
     // Adding zero fails only if the increment is infinite, for which Redis has a separate error message.
     let increment =
-        increment.checked_add(Extended::ZERO).ok_or(CollectionError::text("ERR value is NaN or Infinity"))?;
+        increment.checked_add(Extended::ZERO).ok_or(CommandError::text("ERR value is NaN or Infinity"))?;
     key.check_kind(KIND)?;
     let current_value =
         key.get(KIND, field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
-    let current_value = current_value.ok_or(CollectionError::text("ERR hash value is not a float"))?;
+    let current_value = current_value.ok_or(CommandError::text("ERR hash value is not a float"))?;
     let sum = current_value
         .checked_add(increment)
-        .ok_or(CollectionError::text("ERR increment would produce NaN or Infinity"))?;
+        .ok_or(CommandError::text("ERR increment would produce NaN or Infinity"))?;
     let sum = sum.to_text().into_bytes();
     key.put(KIND, field, &sum);
-    Ok(CommandReply::Bytes(sum))
+    Ok(Reply::Bulk(sum))
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`.
-fn hrandfield(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hrandfield(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     sample_reply(key, KIND, args, "withvalues", value_reply)
 }
 

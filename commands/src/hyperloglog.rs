@@ -14,7 +14,6 @@ use crate::footprint::Footprint;
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::records::Records;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::value::{string_of, write};
@@ -47,41 +46,41 @@ const RANK_BITS: u32 = 64 - INDEX_BITS;
 pub(crate) const MERGE: CollectionCommand =
     CollectionCommand::internal("gyre.pfmerge", merge_sketches).adding_data();
 
-impl From<HyperLogLogError> for CollectionError {
-    fn from(error: HyperLogLogError) -> CollectionError {
-        CollectionError::Text(error.to_string().into())
+impl From<HyperLogLogError> for CommandError {
+    fn from(error: HyperLogLogError) -> CommandError {
+        CommandError::Text(error.to_string().into())
     }
 }
 
 /// `PFADD key [element …]`: 1 if the HyperLogLog was changed or created.
-fn pfadd(key: &mut KeyView, elements: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn pfadd(key: &mut KeyView, elements: &[&[u8]]) -> CommandResult {
     let is_changed = key.add_to_sketch(|sketch| {
         elements
             .iter()
             .map(|element| register_and_rank(element))
             .fold(false, |is_changed, (index, rank)| sketch.raise_register(index, rank) || is_changed)
     })?;
-    Ok(CommandReply::Integer(is_changed.into()))
+    Ok(Reply::Integer(is_changed.into()))
 }
 
 /// The internal command `gyre.pfmerge`, which merges `encoded_sketches` into the key. `PFMERGE` runs it on
 /// the destination key, and passes the union of the source keys.
-fn merge_sketches(key: &mut KeyView, encoded_sketches: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn merge_sketches(key: &mut KeyView, encoded_sketches: &[&[u8]]) -> CommandResult {
     let source_union = union(encoded_sketches)?;
     key.add_to_sketch(|sketch| {
         sketch.merge(&source_union);
         // As in Redis, the key counts as written even if no register has changed.
         true
     })?;
-    Ok(CommandReply::Ok)
+    Ok(Reply::Ok)
 }
 
 /// `PFCOUNT`: the estimated cardinality of the union of the HyperLogLogs in `encoded_sketches`.
-pub fn count(encoded_sketches: &[&[u8]]) -> Result<u64, CollectionError> {
+pub fn count(encoded_sketches: &[&[u8]]) -> Result<u64, CommandError> {
     Ok(estimate(&union(encoded_sketches)?))
 }
 
-fn union(encoded_sketches: &[&[u8]]) -> Result<HyperLogLog, CollectionError> {
+fn union(encoded_sketches: &[&[u8]]) -> Result<HyperLogLog, CommandError> {
     let mut union = HyperLogLog::default();
     for encoded_sketch in encoded_sketches {
         union.merge(&HyperLogLog::parse(encoded_sketch)?);
@@ -193,7 +192,7 @@ async fn read_union(cx: &dyn DynKeyspace, keys: ArgsIter<'_>) -> Result<Vec<u8>,
     for (record, _) in Records::read(cx, keys, &footprint).await?.into_records_with_counts() {
         let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
         let Some(string) = string_of(&record, cx.now())? else { continue };
-        let sketch = HyperLogLog::parse(&string).map_err(CollectionError::from)?;
+        let sketch = HyperLogLog::parse(&string).map_err(CommandError::from)?;
         match &mut union {
             Some(union) => drop(union.merge(&sketch)),
             None => union = Some(sketch),

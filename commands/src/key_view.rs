@@ -14,7 +14,7 @@ use gyre_storage::{
     UnixMillis, Version, outer_position,
 };
 
-use crate::reply::CollectionError;
+use crate::error::CommandError;
 use crate::score;
 use overlay::Overlay;
 
@@ -214,10 +214,10 @@ impl KeyView {
     }
 
     /// Fails with `WRONGTYPE` unless the key is of `kind` or does not exist.
-    pub fn check_kind(&self, kind: ElementKind) -> Result<(), CollectionError> {
+    pub fn check_kind(&self, kind: ElementKind) -> Result<(), CommandError> {
         let is_wrong_type =
             self.is_string() || self.elements.kind().is_some_and(|existing_kind| existing_kind != kind);
-        if is_wrong_type { Err(CollectionError::WrongType) } else { Ok(()) }
+        if is_wrong_type { Err(CommandError::WRONG_TYPE) } else { Ok(()) }
     }
 
     /// The key's HyperLogLog, or `None` if the key does not exist. Each actor stores its additions in a
@@ -226,9 +226,9 @@ impl KeyView {
     ///
     /// # Errors
     /// Fails if the key holds something other than a valid HyperLogLog.
-    pub fn sketch(&self) -> Result<Option<HyperLogLog>, CollectionError> {
+    pub fn sketch(&self) -> Result<Option<HyperLogLog>, CommandError> {
         if !self.has_no_collection() {
-            return Err(CollectionError::WrongType);
+            return Err(CommandError::WRONG_TYPE);
         }
         // The string value of the record includes the committed sketches of all actors.
         let string = self.string.as_ref().and_then(|record| record.view(self.now())?.text());
@@ -249,7 +249,7 @@ impl KeyView {
     /// Updates the key's HyperLogLog by calling `add`, which must modify the HyperLogLog that it is given and
     /// return whether anything changed. Only this actor's sketch is written. Returns whether the key's
     /// HyperLogLog was changed or created.
-    pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CollectionError> {
+    pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CommandError> {
         let combined_sketch = self.sketch()?;
         let key_exists = combined_sketch.is_some();
         let is_changed = add(&mut combined_sketch.unwrap_or_default()) || !key_exists;

@@ -106,11 +106,11 @@ pub trait Keyspace: Environment + Sized {
                 }
                 put_command(commands, command.name.as_bytes(), args.iter().copied());
                 let reply = self.read_on_primary(key, &Rmw::Collection { commands }).await?;
-                return Ok(single_result(reply)?.into());
+                return single_result(reply);
             }
             result => result?,
         };
-        Ok((command.run)(&mut key_view(&record, self.now(), self.random_seed()), args)?.into())
+        (command.run)(&mut key_view(&record, self.now(), self.random_seed()), args)
     }
 }
 

@@ -37,7 +37,6 @@ pub mod options;
 mod random;
 mod records;
 mod replace;
-mod reply;
 pub mod rmw;
 mod scan;
 mod score;
@@ -63,7 +62,6 @@ pub use key_view::{CommandEnv, End, KeyView, actor};
 pub use keyspace::{DynKeyspace, Keyspace, Pair};
 pub use multi_key::{Combiner, KeyPositions, MultiKeyHandler, MultiKeyResult, NewCollection};
 pub use replace::replace_args;
-pub use reply::{CollectionError, CommandReply, MalformedReply};
 pub use sort::{SortLookup, SortOptions, SortResult};
 pub use spec::{CommandSpec, Flags, Handler, KeyEnv, KeyFlags, KeyOp, ServerCommand, Traits};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use gyre_storage::{Element, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 
-use crate::CollectionError;
+use crate::error::CommandError;
 
 /// Maximum number of bytes that repetitions of the same elements may add to a reply. Redis has no such limit,
 /// and keeps building the reply until it runs out of memory.
@@ -21,7 +21,7 @@ const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
 pub(crate) fn check_repetitions<'a>(
     elements: impl Iterator<Item = &'a Element> + Clone,
     reply_bytes: impl Fn(&Element) -> usize,
-) -> Result<(), CollectionError> {
+) -> Result<(), CommandError> {
     let (mut counted_ids, mut repeated_bytes) = (BTreeSet::new(), 0);
     // Most replies are under the limit even if every element is counted. In that case there is no need to
     // find out which elements are repeated.
@@ -35,7 +35,7 @@ pub(crate) fn check_repetitions<'a>(
     for element in elements.filter(|element| !counted_ids.insert(element.id)) {
         repeated_bytes += reply_bytes(element);
         if repeated_bytes > REPEATED_REPLY_BYTES_MAX {
-            return Err(CollectionError::text(
+            return Err(CommandError::text(
                 "ERR repeated elements add more than 128 MiB to the reply: name each element once",
             ));
         }
@@ -44,9 +44,9 @@ pub(crate) fn check_repetitions<'a>(
 }
 
 /// Checks that the name of a stream's consumer group or consumer is not too long.
-pub(crate) fn check_group_or_consumer_name(name: &[u8]) -> Result<(), CollectionError> {
+pub(crate) fn check_group_or_consumer_name(name: &[u8]) -> Result<(), CommandError> {
     if name.len() > STREAM_NAME_BYTES_MAX {
-        return Err(CollectionError::text("ERR group or consumer name is too long: the limit is 1024 bytes"));
+        return Err(CommandError::text("ERR group or consumer name is too long: the limit is 1024 bytes"));
     }
     Ok(())
 }
@@ -62,9 +62,9 @@ pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
 /// in total. `consumers` yields the consumer name of each pending entry.
 pub(crate) fn check_pending_name_bytes<'a>(
     consumers: impl Iterator<Item = &'a [u8]>,
-) -> Result<(), CollectionError> {
+) -> Result<(), CommandError> {
     if consumers.map(|name| repeated_name_bytes(name, 1)).sum::<usize>() > REPEATED_NAME_BYTES_MAX {
-        return Err(CollectionError::text(
+        return Err(CommandError::text(
             "ERR consumer name length times number of pending entries exceeds 64 MiB: use a shorter name, or fewer entries",
         ));
     }

@@ -3,20 +3,21 @@
 
 use std::ops::Range;
 
+use gyre_protocol::Reply;
 use gyre_storage::ElementKind;
 
+use crate::error::CommandError;
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 
 /// The handler of a multi-key command. `sources` are the keys that it reads, and `args` are all of the
 /// command's arguments, including the key names.
-pub type MultiKeyHandler = fn(sources: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError>;
+pub type MultiKeyHandler = fn(sources: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError>;
 
 /// A command that reads several keys, and may overwrite a destination key.
 #[derive(Clone, Copy, Debug)]
 pub struct Combiner {
     /// Finds the positions of the key names in `args`.
-    pub key_positions: fn(args: &[&[u8]]) -> Result<KeyPositions, CollectionError>,
+    pub key_positions: fn(args: &[&[u8]]) -> Result<KeyPositions, CommandError>,
     pub run: MultiKeyHandler,
     pub(crate) scan: SourceScan,
 }
@@ -46,7 +47,7 @@ pub struct KeyPositions {
 /// The result of a multi-key command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MultiKeyResult {
-    pub reply: CommandReply,
+    pub reply: Reply,
     /// The new value of the destination key, or `None` if the command stores nothing.
     pub new_collection: Option<NewCollection>,
 }
@@ -61,23 +62,21 @@ pub struct NewCollection {
 
 impl MultiKeyResult {
     /// Encodes the result for another node, as the array `reply [kind [name value …]]`.
-    pub(crate) fn pack(self) -> CommandReply {
+    pub(crate) fn pack(self) -> Reply {
         let mut items = vec![self.reply];
         if let Some(NewCollection { kind, elements }) = self.new_collection {
-            items.push(CommandReply::bytes(&[kind as u8]));
-            items.extend(
-                elements.into_iter().flat_map(|(name, value)| [name, value]).map(CommandReply::Bytes),
-            );
+            items.push(Reply::bulk([kind as u8]));
+            items.extend(elements.into_iter().flat_map(|(name, value)| [name, value]).map(Reply::Bulk));
         }
-        CommandReply::Array(items)
+        Reply::Array(items)
     }
 
     /// Decodes the output of [`MultiKeyResult::pack`].
-    pub(crate) fn unpack(packed: CommandReply) -> Option<MultiKeyResult> {
-        let CommandReply::Array(items) = packed else { return None };
+    pub(crate) fn unpack(packed: Reply) -> Option<MultiKeyResult> {
+        let Reply::Array(items) = packed else { return None };
         let mut items = items.into_iter();
         let reply = items.next()?;
-        let mut next = || if let CommandReply::Bytes(bytes) = items.next()? { Some(bytes) } else { None };
+        let mut next = || if let Reply::Bulk(bytes) = items.next()? { Some(bytes) } else { None };
         let Some(code) = next() else { return Some(MultiKeyResult::reply_only(reply)) };
         let kind = ElementKind::from_code(*code.first()?)?;
         let elements = std::iter::from_fn(|| next().zip(next())).collect();
@@ -85,7 +84,7 @@ impl MultiKeyResult {
     }
 
     /// A result that consists only of `reply`. Nothing is stored.
-    pub(crate) fn reply_only(reply: CommandReply) -> MultiKeyResult {
+    pub(crate) fn reply_only(reply: Reply) -> MultiKeyResult {
         MultiKeyResult { reply, new_collection: None }
     }
 
@@ -96,26 +95,26 @@ impl MultiKeyResult {
     ) -> MultiKeyResult {
         let elements: Vec<_> = elements.collect();
         MultiKeyResult {
-            reply: CommandReply::count(elements.len()),
+            reply: Reply::count(elements.len()),
             new_collection: Some(NewCollection { kind, elements }),
         }
     }
 }
 
 /// Finds the keys of a command whose arguments are `key …`, that is, only source keys.
-pub(crate) fn all_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+pub(crate) fn all_sources(args: &[&[u8]]) -> Result<KeyPositions, CommandError> {
     Ok(KeyPositions { destination: None, sources: 0..args.len() })
 }
 
 /// Finds the keys of a command whose arguments are `destination key …`.
-pub(crate) fn destination_and_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+pub(crate) fn destination_and_sources(args: &[&[u8]]) -> Result<KeyPositions, CommandError> {
     Ok(KeyPositions { destination: Some(0), sources: args.len().min(1)..args.len() })
 }
 
 /// Finds the keys of a command whose arguments begin with `destination source`, and contain no other keys.
-pub(crate) fn destination_and_one_source(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+pub(crate) fn destination_and_one_source(args: &[&[u8]]) -> Result<KeyPositions, CommandError> {
     if args.len() < 2 {
-        Err(CollectionError::SYNTAX)
+        Err(CommandError::SYNTAX)
     } else {
         Ok(KeyPositions { destination: Some(0), sources: 1..2 })
     }

@@ -6,11 +6,10 @@ use std::time::Duration;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 
-use crate::args::is_keyword;
+use crate::args::{is_keyword, parse_i64};
 use crate::environment::Wait;
 use crate::error::{CommandError, CommandResult};
 use crate::keyspace::DynKeyspace;
-use crate::options::integer;
 use crate::spec::key_spec::{counted_keys, keys};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use crate::value::write;
@@ -123,7 +122,7 @@ async fn blocking_pop(
 /// `LMPOP numkeys key … LEFT|RIGHT [COUNT count]` and `ZMPOP numkeys key … MIN|MAX [COUNT count]`.
 async fn mpop(cx: &dyn DynKeyspace, args: Args<'_>, ends: PopCommands) -> CommandResult {
     let numkeys =
-        integer(args.arg(1)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
+        parse_i64(args.arg(1)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
     let numkeys = numkeys.ok_or(CommandError::text("ERR numkeys should be greater than 0"))?;
     let direction_index =
         numkeys.checked_add(2).filter(|index| *index < args.len()).ok_or(CommandError::SYNTAX)?;
@@ -132,7 +131,7 @@ async fn mpop(cx: &dyn DynKeyspace, args: Args<'_>, ends: PopCommands) -> Comman
     let count = match args.from(direction_index + 1).iter().collect::<Vec<&[u8]>>()[..] {
         [] => b"1",
         [option, count, ..]
-            if is_keyword(option, "count") && !integer(count).is_ok_and(|count| count > 0) =>
+            if is_keyword(option, "count") && !parse_i64(count).is_ok_and(|count| count > 0) =>
         {
             return Err(CommandError::text("ERR count should be greater than 0"));
         }

@@ -3,7 +3,7 @@
 
 use gyre_storage::{UnixMillis, parse_integer};
 
-use crate::args::{is_keyword, printable};
+use crate::args::{is_keyword, parse_i64, printable};
 use crate::error::{CommandError, text_error};
 use crate::operation::ExpireCondition;
 
@@ -63,11 +63,6 @@ impl TimeFormat {
         .into_iter()
         .find_map(|(name, format)| is_keyword(option, name).then_some(format))
     }
-}
-
-/// Parses a 64-bit integer in canonical decimal form, that is, without a plus sign, leading zeros or spaces.
-pub fn integer(argument: &[u8]) -> Result<i64, CommandError> {
-    parse_integer(argument).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
 /// Parses the options of `SET`, which follow the value.
@@ -164,7 +159,7 @@ pub fn parse_expiry_time(
     now: UnixMillis,
     command: &'static str,
 ) -> Result<UnixMillis, CommandError> {
-    let time_value = integer(argument)?;
+    let time_value = parse_i64(argument)?;
     if time_value <= 0 {
         return Err(invalid_expire_time(command));
     }
@@ -184,7 +179,7 @@ pub fn parse_expire_command<'a>(
 ) -> Result<(UnixMillis, ExpireCondition), CommandError> {
     let condition = parse_expire_condition(options)?;
     let unix_millis =
-        to_unix_millis(integer(time)?, format, now).ok_or_else(|| invalid_expire_time(command))?;
+        to_unix_millis(parse_i64(time)?, format, now).ok_or_else(|| invalid_expire_time(command))?;
     Ok((UnixMillis(u64::try_from(unix_millis).unwrap_or(0)), condition))
 }
 
@@ -231,7 +226,7 @@ fn unsupported_option(option: &[u8]) -> CommandError {
 
 /// Parses the offset of `SETRANGE`, in bytes.
 pub fn parse_offset(argument: &[u8]) -> Result<u64, CommandError> {
-    u64::try_from(integer(argument)?).map_err(|_| BAD_OFFSET)
+    u64::try_from(parse_i64(argument)?).map_err(|_| BAD_OFFSET)
 }
 
 /// Parses the offset of `SETBIT` and `GETBIT`, in bits. The addressed bit must lie within the first
@@ -253,7 +248,7 @@ pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
 
 /// Parses the database number of `SELECT`, `COPY` and `MOVE`. It must be less than `database_count`.
 pub fn parse_database(argument: &[u8], database_count: usize) -> Result<u8, CommandError> {
-    let index = i32::try_from(integer(argument)?).map_err(|_| OUT_OF_I32_RANGE)?;
+    let index = i32::try_from(parse_i64(argument)?).map_err(|_| OUT_OF_I32_RANGE)?;
     let exists = usize::try_from(index).is_ok_and(|index| index < database_count);
     u8::try_from(index).ok().filter(|_| exists).ok_or(BAD_DATABASE)
 }
@@ -320,7 +315,7 @@ pub fn parse_scan<'a>(mut options: impl Iterator<Item = &'a [u8]>) -> Result<Sca
         match () {
             () if is_keyword(option, "match") => parsed_options.pattern = Some(argument),
             () if is_keyword(option, "count") => {
-                let count = usize::try_from(integer(argument)?).unwrap_or(0);
+                let count = usize::try_from(parse_i64(argument)?).unwrap_or(0);
                 parsed_options.count = if count == 0 { return Err(CommandError::SYNTAX) } else { count };
             }
             () if is_keyword(option, "type") => parsed_options.type_name = Some(argument),

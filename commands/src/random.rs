@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
 
+use crate::KeyView;
 use crate::args::{is_keyword, parse_negatable_i64};
+use crate::error::{CommandError, CommandResult};
 use crate::limits::REPEATED_REPLY_BYTES_MAX;
-use crate::{CollectionError, CommandReply, KeyView};
 
-const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of range");
+const OUT_OF_RANGE: CommandError = CommandError::text("ERR value is out of range");
 
 /// Implements `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`, whose arguments after the key are
 /// `[count [values_option]]`. `values_option` is the keyword that adds each element's value to the reply,
@@ -21,20 +23,18 @@ pub(crate) fn sample_reply(
     kind: ElementKind,
     args: &[&[u8]],
     values_option: &str,
-    value_of: fn(&Element) -> CommandReply,
-) -> Result<CommandReply, CollectionError> {
+    value_of: fn(&Element) -> Reply,
+) -> CommandResult {
     let Some((count, options)) = args.split_first() else {
         key.check_kind(kind)?;
-        return Ok(key
-            .random_element(kind)
-            .map_or(CommandReply::Nil, |element| CommandReply::bytes(element.name())));
+        return Ok(key.random_element(kind).map_or(Reply::Null, |element| Reply::bulk(element.name())));
     };
     let count = parse_negatable_i64(count)?;
     let sample_size = count.unsigned_abs();
     let includes_values = match options {
         [] => false,
         [option] if is_keyword(option, values_option) => true,
-        _ => return Err(CollectionError::SYNTAX),
+        _ => return Err(CommandError::SYNTAX),
     };
     if includes_values && sample_size > i64::MAX.unsigned_abs() / 2 {
         return Err(OUT_OF_RANGE);
@@ -46,13 +46,11 @@ pub(crate) fn sample_reply(
         Ok(count) => sample_distinct(key, kind, count),
         Err(_) => sample_with_replacement(key, kind, sample_size, bytes_of)?,
     };
-    let names = sample.iter().map(|element| CommandReply::bytes(element.name()));
+    let names = sample.iter().map(|element| Reply::bulk(element.name()));
     Ok(if includes_values {
-        CommandReply::Pairs(
-            names.zip(sample.iter().map(value_of)).flat_map(<[CommandReply; 2]>::from).collect(),
-        )
+        Reply::Pairs(names.zip(sample.iter().map(value_of)).collect())
     } else {
-        CommandReply::Array(names.collect())
+        Reply::Array(names.collect())
     })
 }
 
@@ -85,7 +83,7 @@ fn sample_with_replacement(
     kind: ElementKind,
     sample_size: u64,
     bytes_of: impl Fn(&Element) -> usize,
-) -> Result<Vec<Element>, CollectionError> {
+) -> Result<Vec<Element>, CommandError> {
     if key.len(kind) == 0 {
         return Ok(Vec::new());
     }
@@ -136,10 +134,10 @@ mod tests {
         #[test]
         fn spop_removes_exactly_the_members_it_returns(seed: u32, count in 0usize..60) {
             let mut set = set(seed, 40);
-            let Ok(CommandReply::Set(popped)) = run(&mut set, &format!("spop {count}")) else { panic!() };
+            let Ok(Reply::Set(popped)) = run(&mut set, &format!("spop {count}")) else { panic!() };
             prop_assert_eq!(popped.len() + set.len(ElementKind::Set), 40);
             for member in popped {
-                let CommandReply::Bytes(name) = member else { panic!() };
+                let Reply::Bulk(name) = member else { panic!() };
                 prop_assert!(set.get(ElementKind::Set, &name).is_none());
             }
         }

@@ -1,17 +1,17 @@
 //! `gyre.replace`: an internal command that overwrites a key with a new collection, on behalf of `RENAME`,
 //! `COPY`, `SORT … STORE` and similar commands. Clients cannot call it directly.
 
+use gyre_protocol::Reply;
 use gyre_storage::{ElementKind, Record, UnixMillis};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::collection::CollectionCommand;
-use crate::error::CommandError;
+use crate::error::{CommandError, CommandResult};
 use crate::footprint::{Footprint, abort_with_limit_error};
 use crate::key_view::{End, KeyView};
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
 use crate::operation::{Rmw, limits};
-use crate::reply::{CollectionError, CommandReply};
 use crate::stream;
 use crate::value::write_in_db;
 
@@ -43,14 +43,14 @@ pub fn replace_args(
 /// If `condition` is `nx` and the key exists, the reply is nil. Otherwise, if the key holds a string, the
 /// command fails with `WRONGTYPE`, and the caller must delete the key and retry. In all other cases the reply
 /// is OK.
-fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
-    let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;
+fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let [condition, expiry, kind, elements @ ..] = args else { return Err(CommandError::SYNTAX) };
+    let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CommandError::SYNTAX)?;
     if is_keyword(condition, "nx") && !key.is_absent() {
-        return Ok(CommandReply::Nil);
+        return Ok(Reply::Null);
     }
     if key.is_string() {
-        return Err(CollectionError::WrongType);
+        return Err(CommandError::WRONG_TYPE);
     }
     ElementKind::TYPES.into_iter().chain([ElementKind::StreamEntry]).for_each(|kind| key.clear(kind));
     for pair in elements.chunks(2) {
@@ -65,7 +65,7 @@ fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collecti
     let expires_at =
         if expiry.is_empty() { None } else { Some(UnixMillis(parse_i64(expiry)?.unsigned_abs())) };
     key.expire(expires_at);
-    Ok(CommandReply::Ok)
+    Ok(Reply::Ok)
 }
 
 /// Replaces the value of a key with `collection`. `to` consists of the database number and the key. If
@@ -100,7 +100,7 @@ pub(crate) async fn replace(
         cx.rmw(to.0, to.1, &Rmw::Delete).await?;
     }
     let result = write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await?;
-    Ok(result == CommandReply::Ok)
+    Ok(result == Reply::Ok)
 }
 
 /// The elements of `record`, in the form that [`replace`] takes.

@@ -4,10 +4,12 @@
 //! cycle, the `operation` module defines the RMWs, and this module adds the parts that need the command
 //! table.
 
-use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, UnixMillis, Version, varint};
+use gyre_protocol::Reply;
+use gyre_storage::wire::Reader;
+use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, UnixMillis, Version};
 
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 use crate::table::find_collection_command;
 
 pub use crate::operation::*;
@@ -15,15 +17,15 @@ pub use crate::operation::*;
 /// An initial buffer capacity that is enough for most commands.
 const TYPICAL_ARG_COUNT: usize = 16;
 
-pub(crate) const UNKNOWN_COMMAND: CollectionError =
-    CollectionError::text("ERR the key's primary does not support this command");
+pub(crate) const UNKNOWN_COMMAND: CommandError =
+    CommandError::text("ERR the key's primary does not support this command");
 
 /// Limits the total size of the replies in one *group commit*: the waiting RMWs on a key that `apply_all`
 /// combines into one row. Once the replies exceed this size, the remaining commands of the group are
 /// rejected.
 const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
 
-const GROUP_REPLIES_TOO_LARGE: CollectionError = CollectionError::text(
+const GROUP_REPLIES_TOO_LARGE: CommandError = CommandError::text(
     "OOM replies to concurrent commands on this key exceed 256 MiB: the command was not executed, retry it",
 );
 
@@ -182,14 +184,11 @@ impl<'a> CommandDecoder<'a> {
     }
 
     fn decode_command(&mut self) -> Option<()> {
-        let (count, mut remaining) = varint::take(self.remaining)?;
-        for _ in 0..count {
-            let (length, after_field) = varint::take(remaining)?;
-            let (arg, after_field) = after_field.split_at_checked(usize::try_from(length).ok()?)?;
-            self.args.push(arg);
-            remaining = after_field;
+        let mut reader = Reader::new(self.remaining);
+        for _ in 0..reader.varint().ok()? {
+            self.args.push(reader.length_prefixed().ok()?);
         }
-        self.remaining = remaining;
+        self.remaining = reader.take_remaining();
         Some(())
     }
 }
@@ -229,13 +228,13 @@ fn run(bytes: &[u8], key_view: &mut KeyView, reply_bytes: &mut usize) -> RmwRepl
         } else {
             run_one(args, key_view)
         };
-        *reply_bytes += reply.as_ref().map_or(0, CommandReply::memory_bytes);
+        *reply_bytes += reply.as_ref().map_or(0, Reply::memory_bytes);
         replies.push(reply);
     }
     RmwReply::Replies(replies)
 }
 
-fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> Result<CommandReply, CollectionError> {
+fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> CommandResult {
     let lookup =
         args.split_first().and_then(|(name, arguments)| Some((find_collection_command(name)?, arguments)));
     let (command, arguments) = lookup.ok_or(UNKNOWN_COMMAND)?;

@@ -4,12 +4,14 @@
 //! consists of the upper bits of the next element's ID. The server therefore keeps no state between calls,
 //! and a full scan returns every element that exists for the whole duration of the scan.
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{is_keyword, parse_i64};
+use crate::error::{CommandError, CommandResult};
 use crate::glob::Matcher;
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
+use crate::options::parse_cursor;
 use crate::score;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
@@ -39,20 +41,19 @@ const SINGLE_CALL_LEN_MAX: usize = 128;
 /// clients may parse it as a 64-bit float, which cannot represent much larger integers exactly. Elements
 /// whose IDs yield the same cursor are returned by the same call.
 const CURSOR_SHIFT: u32 = 128 - 52;
-const INVALID_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`: returns fields and their values.
-fn hscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn hscan(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     scan(key, ElementKind::Hash, args, |field| Some(field.value().to_vec()))
 }
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`.
-fn sscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn sscan(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     scan(key, ElementKind::Set, args, |_| None)
 }
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: returns members and their scores.
-fn zscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn zscan(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
 }
 
@@ -63,8 +64,8 @@ fn scan(
     kind: ElementKind,
     args: &[&[u8]],
     value_of: fn(&Element) -> Option<Vec<u8>>,
-) -> Result<CommandReply, CollectionError> {
-    let (cursor, options) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+) -> CommandResult {
+    let (cursor, options) = args.split_first().ok_or(CommandError::SYNTAX)?;
     let cursor = parse_cursor(cursor)?;
     key.check_kind(kind)?;
     let length = key.len(kind);
@@ -83,15 +84,12 @@ fn scan(
     {
         (examined_count, last_cursor) = (examined_count + 1, cursor_of(element));
         if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name())) {
-            reply_items.push(CommandReply::bytes(element.name()));
-            reply_items.extend(value_of(element).map(CommandReply::Bytes));
+            reply_items.push(Reply::bulk(element.name()));
+            reply_items.extend(value_of(element).map(Reply::Bulk));
         }
     }
     let next = elements.peek().map_or(0, |next| cursor_of(next));
-    Ok(CommandReply::Array(vec![
-        CommandReply::Bytes(next.to_string().into_bytes()),
-        CommandReply::Array(reply_items),
-    ]))
+    Ok(Reply::Array(vec![Reply::Bulk(next.to_string().into_bytes()), Reply::Array(reply_items)]))
 }
 
 fn cursor_of(element: &Element) -> u128 {
@@ -107,37 +105,21 @@ struct ElementScanOptions<'a> {
 impl<'a> ElementScanOptions<'a> {
     const DEFAULT: ElementScanOptions<'static> = ElementScanOptions { pattern: None, count: 10 };
 
-    fn parse(args: &[&'a [u8]]) -> Result<ElementScanOptions<'a>, CollectionError> {
+    fn parse(args: &[&'a [u8]]) -> Result<ElementScanOptions<'a>, CommandError> {
         let (mut options, mut pattern_text) = (ElementScanOptions::DEFAULT, None);
         for pair in args.chunks(2) {
             match pair {
                 [name, pattern] if is_keyword(name, "match") => pattern_text = Some(*pattern),
                 [name, count] if is_keyword(name, "count") => {
                     let count = usize::try_from(parse_i64(count)?).ok().filter(|count| *count > 0);
-                    options.count = count.ok_or(CollectionError::SYNTAX)?;
+                    options.count = count.ok_or(CommandError::SYNTAX)?;
                 }
-                _ => return Err(CollectionError::SYNTAX),
+                _ => return Err(CommandError::SYNTAX),
             }
         }
         options.pattern = pattern_text.map(Matcher::new).transpose()?;
         Ok(options)
     }
-}
-
-/// Parses a cursor in the same way as C's `strtoul`: an empty string is 0, and a negative number wraps
-/// around, so that -1 is `u64::MAX`.
-fn parse_cursor(arg: &[u8]) -> Result<u64, CollectionError> {
-    // Redis treats the argument as a C string, which ends at the first zero byte.
-    let (is_negative, digits) = match arg.split(|byte| *byte == 0).next().unwrap_or_default() {
-        [] => return Ok(0),
-        [b'-', digits @ ..] => (true, digits),
-        [b'+', digits @ ..] => (false, digits),
-        digits => (false, digits),
-    };
-    let is_number = digits.iter().all(u8::is_ascii_digit);
-    let text = std::str::from_utf8(digits).ok().filter(|_| is_number).ok_or(INVALID_CURSOR)?;
-    let cursor: u64 = text.parse().map_err(|_| INVALID_CURSOR)?;
-    Ok(if is_negative { cursor.wrapping_neg() } else { cursor })
 }
 
 #[cfg(test)]
@@ -183,13 +165,11 @@ mod tests {
         returned_members: &mut BTreeSet<Vec<u8>>,
     ) -> String {
         let reply = run(set, &format!("sscan {cursor} count {count}"));
-        let Ok(CommandReply::Array(parts)) = reply else { panic!("{reply:?}") };
-        let [CommandReply::Bytes(cursor), CommandReply::Array(members)] = parts.as_slice() else {
-            panic!("{parts:?}")
-        };
+        let Ok(Reply::Array(parts)) = reply else { panic!("{reply:?}") };
+        let [Reply::Bulk(cursor), Reply::Array(members)] = parts.as_slice() else { panic!("{parts:?}") };
         assert!(members.len() <= count.max(SINGLE_CALL_LEN_MAX));
         returned_members.extend(members.iter().map(|member| match member {
-            CommandReply::Bytes(name) => name.clone(),
+            Reply::Bulk(name) => name.clone(),
             _ => panic!("{member:?}"),
         }));
         String::from_utf8(cursor.clone()).unwrap()

@@ -5,11 +5,10 @@ use gyre_storage::{Element, ElementKind};
 
 use crate::args;
 use crate::collection::{CollectionCommand, NameArgs};
-use crate::error::CommandResult;
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::random::{sample_distinct, sample_reply};
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::value::{collection_of, write};
@@ -67,54 +66,52 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 const KIND: ElementKind = ElementKind::Set;
 
 /// `SADD key member …`: returns the number of members added.
-fn sadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn sadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(args.iter().filter(|member| key.add(KIND, member)).count()))
+    Ok(Reply::count(args.iter().filter(|member| key.add(KIND, member)).count()))
 }
 
 /// `SREM key member …`: returns the number of members removed.
-fn srem(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn srem(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(args.iter().filter(|member| key.remove(KIND, member)).count()))
+    Ok(Reply::count(args.iter().filter(|member| key.remove(KIND, member)).count()))
 }
 
 /// `SISMEMBER key member`.
-fn sismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn sismember(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::flag(args.first().is_some_and(|member| key.get(KIND, member).is_some())))
+    Ok(Reply::flag(args.first().is_some_and(|member| key.get(KIND, member).is_some())))
 }
 
 /// `SMISMEMBER key member …`.
-fn smismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn smismember(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::Array(
-        args.iter().map(|member| CommandReply::flag(key.get(KIND, member).is_some())).collect(),
-    ))
+    Ok(Reply::Array(args.iter().map(|member| Reply::flag(key.get(KIND, member).is_some())).collect()))
 }
 
 /// `SCARD key`: returns the number of members.
-fn scard(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn scard(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(key.len(KIND)))
+    Ok(Reply::count(key.len(KIND)))
 }
 
 /// `SMEMBERS key`.
-fn smembers(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn smembers(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::Set(key.iter(KIND, 0).map(name_reply).collect()))
+    Ok(Reply::Set(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
 /// `member` as a reply. A set member's string is stored as the name of its element.
-fn name_reply(member: &Element) -> CommandReply {
-    CommandReply::bytes(member.name())
+fn name_reply(member: &Element) -> Reply {
+    Reply::bulk(member.name())
 }
 
 /// `SPOP key [count]`: removes and returns random members.
-fn spop(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn spop(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
-        _ => return Err(CollectionError::SYNTAX),
+        _ => return Err(CommandError::SYNTAX),
     };
     key.check_kind(KIND)?;
     let popped = sample_distinct(key, KIND, count.unwrap_or(1));
@@ -122,17 +119,13 @@ fn spop(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
         key.remove_by_id(member.id);
     }
     let mut names = popped.iter().map(name_reply);
-    Ok(if count.is_some() {
-        CommandReply::Set(names.collect())
-    } else {
-        names.next().unwrap_or(CommandReply::Nil)
-    })
+    Ok(if count.is_some() { Reply::Set(names.collect()) } else { names.next().unwrap_or(Reply::Null) })
 }
 
 /// `SRANDMEMBER key [count]`.
-fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     if args.len() > 1 {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     }
     // Set members have no values, so `SRANDMEMBER` has no option like the `WITHVALUES` of `HRANDFIELD`. The
     // last two arguments of this call describe that option, and are therefore never used.

@@ -10,11 +10,12 @@
 
 use std::cmp::Ordering;
 
+use gyre_protocol::Reply;
 use gyre_storage::ElementKind;
 
 use crate::args::{self, is_keyword, parse_i64};
+use crate::error::CommandError;
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 
 /// The parsed arguments of `SORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,7 +86,7 @@ pub struct SortResult {
 
 impl SortOptions {
     /// Parses the arguments after the key. `may_store` is false for `SORT_RO`.
-    pub fn parse(args: &[&[u8]], may_store: bool) -> Result<SortOptions, CollectionError> {
+    pub fn parse(args: &[&[u8]], may_store: bool) -> Result<SortOptions, CommandError> {
         let (mut options, mut unparsed_args) = (SortOptions::default(), args);
         while let Some((option, operands)) = unparsed_args.split_first() {
             unparsed_args = operands;
@@ -117,7 +118,7 @@ impl SortOptions {
                     });
                     unparsed_args = following_args;
                 }
-                _ => return Err(CollectionError::SYNTAX),
+                _ => return Err(CommandError::SYNTAX),
             }
         }
         Ok(options)
@@ -147,7 +148,7 @@ impl SortOptions {
 
     /// Sorts `source`. The value by which an element is sorted is called its *weight*. `weights` are the
     /// values that the caller has read for [`SortOptions::lookups`], in the order of those lookups.
-    pub fn run(&self, source: &KeyView, weights: &[Option<Vec<u8>>]) -> Result<SortResult, CollectionError> {
+    pub fn run(&self, source: &KeyView, weights: &[Option<Vec<u8>>]) -> Result<SortResult, CommandError> {
         let kind = kind(source)?;
         let length = source.len(kind);
         let (offset, count) = self.limit.unwrap_or((0, -1));
@@ -200,13 +201,13 @@ impl SortOptions {
     fn sort_by_number<'a>(
         &self,
         pairs: impl Iterator<Item = (Option<&'a [u8]>, &'a [u8])>,
-    ) -> Result<Vec<&'a [u8]>, CollectionError> {
+    ) -> Result<Vec<&'a [u8]>, CommandError> {
         let with_weight = |(weight, element): (Option<&[u8]>, &'a [u8])| {
             Some(((weight.map_or(Some(0.0), args::parse_sort_weight)?, element), element))
         };
         let pairs: Option<Vec<_>> = pairs.map(with_weight).collect();
         let pairs =
-            pairs.ok_or(CollectionError::text("ERR One or more scores can't be converted into double"))?;
+            pairs.ok_or(CommandError::text("ERR One or more scores can't be converted into double"))?;
         Ok(self.sort(pairs.into_iter(), |one, other| {
             one.0.partial_cmp(&other.0).unwrap_or(Ordering::Equal).then_with(|| one.1.cmp(other.1))
         }))
@@ -237,9 +238,8 @@ impl SortResult {
             GetOption::Nil => 0,
             GetOption::Lookup(pattern) => pattern.lookups_bytes(count, element_bytes),
         });
-        bytes.fold(0, |sum: usize, bytes| {
-            sum.saturating_add(bytes).saturating_add(count * size_of::<CommandReply>())
-        })
+        bytes
+            .fold(0, |sum: usize, bytes| sum.saturating_add(bytes).saturating_add(count * size_of::<Reply>()))
     }
 
     /// The lookups that the caller must perform for the `GET` options.
@@ -272,11 +272,9 @@ impl SortResult {
     }
 
     /// [`SortResult::values`] as a reply.
-    pub fn into_reply(self, looked_up_values: Vec<Option<Vec<u8>>>) -> CommandReply {
+    pub fn into_reply(self, looked_up_values: Vec<Option<Vec<u8>>>) -> Reply {
         let values = self.values(looked_up_values).into_iter();
-        CommandReply::Array(
-            values.map(|value| value.map_or(CommandReply::Nil, CommandReply::Bytes)).collect(),
-        )
+        Reply::Array(values.map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect())
     }
 }
 
@@ -312,9 +310,9 @@ impl Pattern {
 }
 
 /// The type of `source`. A missing key counts as an empty list.
-fn kind(source: &KeyView) -> Result<ElementKind, CollectionError> {
+fn kind(source: &KeyView) -> Result<ElementKind, CommandError> {
     let kinds = [ElementKind::List, ElementKind::Set, ElementKind::SortedSet];
-    kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CollectionError::WrongType)
+    kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CommandError::WRONG_TYPE)
 }
 
 /// Iterates over up to `count` elements, starting at `start_index`. A sorted set is traversed in score order.
@@ -383,7 +381,7 @@ mod tests {
         ] {
             assert_eq!(sort(&keys, line), expected, "{line}");
         }
-        assert_eq!(SortOptions::parse(&[b"store", b"key"], false), Err(CollectionError::SYNTAX));
+        assert_eq!(SortOptions::parse(&[b"store", b"key"], false), Err(CommandError::SYNTAX));
     }
 
     #[test]

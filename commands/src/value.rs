@@ -11,7 +11,6 @@ use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::operation::Rmw;
-use crate::reply::CommandReply;
 
 /// The string in `record` at `now`. The value of a counter is formatted as decimal text. Returns `None` if
 /// the key does not exist, and a `WRONGTYPE` error if it holds a collection.
@@ -92,7 +91,7 @@ pub fn collection_of(record: &Record, cx: &dyn Environment) -> KeyView {
 
 /// Runs the collection command `name`, such as `sadd`, as a read-modify-write of `key`.
 pub async fn write(cx: &dyn DynKeyspace, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
-    write_in_db(cx, cx.db(), key, name, args).await.map(Reply::from)
+    write_in_db(cx, cx.db(), key, name, args).await
 }
 
 /// Like `write`, for a key in database `db`.
@@ -102,7 +101,7 @@ pub async fn write_in_db(
     key: &[u8],
     name: &[u8],
     arguments: &[&[u8]],
-) -> Result<CommandReply, CommandError> {
+) -> CommandResult {
     let commands = encode_command(name, arguments);
     single_result(cx.rmw(db, key, &Rmw::Collection { commands: &commands }).await?)
 }

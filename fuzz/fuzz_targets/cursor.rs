@@ -5,9 +5,10 @@
 use std::hint::black_box;
 use std::sync::LazyLock;
 
+use gyre_protocol::Reply;
 use gyre_cluster::rmw::RmwReply;
 use gyre_commands::options::{parse_cursor, parse_scan};
-use gyre_commands::{CommandReply, glob};
+use gyre_commands::{glob};
 use gyre_fuzz::{Key, split_args};
 use libfuzzer_sys::fuzz_target;
 
@@ -34,9 +35,9 @@ fuzz_target!(|input: &[u8]| {
     let (scan_command, key) = &SCAN_FIXTURES[input.len() % SCAN_FIXTURES.len()];
     if let Some(RmwReply::Replies(replies)) =
         key.clone().run_collection_command(scan_command.as_bytes(), &args)
-        && let [Ok(CommandReply::Array(page))] = &replies[..]
+        && let [Ok(Reply::Array(page))] = &replies[..]
     {
-        let CommandReply::Bytes(next_cursor) = &page[0] else {
+        let Reply::Bulk(next_cursor) = &page[0] else {
             panic!("a page must start with its cursor")
         };
         let next_cursor = parse_cursor(next_cursor).expect("a returned cursor must parse");

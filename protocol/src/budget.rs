@@ -1,6 +1,5 @@
 //! A limit on the total memory used by all requests in progress.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -97,16 +96,9 @@ fn counted_bytes(bytes: usize) -> usize {
 
 /// The error that is returned if a [`MemoryBudget`] has too few bytes left for a request. The request may
 /// succeed once other requests have ended and released their memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the memory budget for requests in progress is exhausted")]
 pub struct BudgetExhausted;
-
-impl fmt::Display for BudgetExhausted {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("the memory budget for requests in progress is exhausted")
-    }
-}
-
-impl std::error::Error for BudgetExhausted {}
 
 #[cfg(test)]
 mod tests {

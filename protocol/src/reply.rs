@@ -1,5 +1,4 @@
-//! Replies as owned values. They are used by tests, and by commands that are not performance-critical.
-//! Commands on the hot path write directly to a [`Writer`] instead.
+//! Replies as owned values, which commands return.
 
 use std::borrow::Cow;
 
@@ -80,6 +79,11 @@ impl Reply {
     /// An integer reply that holds a count or a length.
     pub fn count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    /// An integer reply: 1 if `flag` is true, and 0 otherwise.
+    pub fn flag(flag: bool) -> Self {
+        Self::Integer(flag.into())
     }
 
     /// A verbatim string, which clients display unchanged. The reply to `INFO` is an example.

@@ -44,19 +44,6 @@ impl<'o> Writer<'o> {
         self.resp
     }
 
-    /// The length of the output buffer, in bytes.
-    #[inline]
-    pub fn output_len(&self) -> usize {
-        self.out.len()
-    }
-
-    /// Shortens the output to `length`, which is an earlier result of [`Writer::output_len`]. Use this method
-    /// to discard a partial reply, so that an error can be written instead.
-    #[inline]
-    pub fn truncate(&mut self, length: usize) {
-        self.out.truncate(length);
-    }
-
     /// Appends bytes that are already RESP-encoded.
     #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
@@ -309,16 +296,5 @@ mod tests {
             |w| w.error("ERR unknown 'a\r\nb\n+OK'\r\n"),
             "-ERR unknown 'a  b +OK'\r\n",
         );
-    }
-
-    #[test]
-    fn truncate_discards_a_partial_reply() {
-        let mut out = b"+OK\r\n".to_vec();
-        let mut writer = Writer::new(&mut out, Resp::Two);
-        let len_before = writer.output_len();
-        writer.array(2);
-        writer.truncate(len_before);
-        writer.error("ERR no");
-        assert_eq!(out, b"+OK\r\n-ERR no\r\n");
     }
 }

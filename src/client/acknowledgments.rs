@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use gyre_cluster::receipt::{LedgerId, Receipt};
-use gyre_cluster::wire::Malformed;
+use gyre_cluster::wire::{Malformed, Reader};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
@@ -113,19 +113,10 @@ impl Acknowledgments {
     ///
     /// # Errors
     /// [`Malformed`] if the bytes do not start with an encoded set.
-    pub fn decode(mut bytes: &[u8]) -> Result<(Acknowledgments, &[u8]), Malformed> {
-        let mut acknowledgments = Acknowledgments::default();
-        loop {
-            match bytes.split_first() {
-                Some((0, remaining)) => return Ok((acknowledgments, remaining)),
-                Some((1, remaining)) => {
-                    let (receipt, remaining) = Receipt::decode(remaining)?;
-                    acknowledgments.add(receipt);
-                    bytes = remaining;
-                }
-                _ => return Err(Malformed),
-            }
-        }
+    pub fn decode(bytes: &[u8]) -> Result<(Acknowledgments, &[u8]), Malformed> {
+        let mut reader = Reader::new(bytes);
+        let receipts = std::iter::from_fn(|| reader.option(Receipt::read).transpose());
+        Ok((receipts.collect::<Result<_, _>>()?, reader.take_remaining()))
     }
 }
 

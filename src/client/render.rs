@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use gyre_cluster::rmw::{RmwError, RmwReply};
-use gyre_commands::CommandReply;
 use gyre_commands::spec::ReadReply;
 use gyre_protocol::{Reply, Writer};
 use gyre_storage::{PART_BYTES, Record, UnixMillis, ValueView};
@@ -66,51 +65,5 @@ pub fn write_value(record: &Record, now: UnixMillis, writer: &mut Writer<'_>) {
         Some(ValueView::Integer(value)) => writer.bulk_integer(value),
         Some(ValueView::Elements(_)) => writer.error(&RmwError::WrongType.to_string()),
         None => writer.null(),
-    }
-}
-
-/// Writes `reply` in RESP. This produces the same bytes as converting `reply` with [`Reply::from`] and
-/// writing the result, but avoids building the intermediate `Reply`.
-pub fn write_collection_reply(reply: &CommandReply, writer: &mut Writer<'_>) {
-    let items = match reply {
-        CommandReply::Bytes(bytes) => return writer.bulk(bytes),
-        CommandReply::Array(items) => {
-            writer.array(items.len());
-            items
-        }
-        CommandReply::Set(items) => {
-            writer.set(items.len());
-            items
-        }
-        CommandReply::Map(items) => {
-            writer.map(items.len() / 2);
-            items
-        }
-        // The other replies are short or rare, so the conversion costs little.
-        other => return Reply::from(other.clone()).write(writer),
-    };
-    items.iter().for_each(|item| write_collection_reply(item, writer));
-}
-
-#[cfg(test)]
-mod tests {
-    use gyre_protocol::Resp;
-
-    use super::*;
-
-    #[test]
-    fn writing_a_collection_reply_directly_gives_the_same_bytes_as_converting_it_first() {
-        let two_items = || vec![CommandReply::bytes(b"name"), CommandReply::Double(1.5)];
-        let nested_replies = [CommandReply::Array, CommandReply::Set, CommandReply::Map, CommandReply::Pairs]
-            .map(|variant| variant(two_items()));
-        let reply = CommandReply::Array(
-            nested_replies.into_iter().chain([CommandReply::Nil, CommandReply::Map(Vec::new())]).collect(),
-        );
-        for resp in [Resp::Two, Resp::Three] {
-            let (mut written, mut expected) = (Vec::new(), Vec::new());
-            write_collection_reply(&reply, &mut Writer::new(&mut written, resp));
-            Reply::from(reply.clone()).write(&mut Writer::new(&mut expected, resp));
-            assert_eq!(written.escape_ascii().to_string(), expected.escape_ascii().to_string());
-        }
     }
 }

@@ -34,6 +34,7 @@ pub mod tree;
 pub mod varint;
 pub mod version;
 mod visibility;
+pub mod wire;
 
 pub use access_stats::{AccessReport, AccessStats};
 pub use batch::{Batch, SharedString};

@@ -4,7 +4,7 @@
 use gyre_storage::siblings::SiblingSet;
 use gyre_storage::{
     Body, Cell, ElementKind, Hlc, KeyChange, KeyChanges, KeyCount, KeyRef, KeysPage, LiveKey, Patch,
-    Projection, Record, Row, SlotSet, StringEncoding, UnixMillis, Version,
+    Projection, Record, Row, SlotSet, StringEncoding, UnixMillis,
 };
 
 use super::{
@@ -19,14 +19,14 @@ use crate::time::MonoMicros;
 use crate::topology::DatabaseRange;
 use crate::transaction::paxos::{PaxosReply, PaxosRequest};
 use crate::transaction::{TransactionId, TransactionMembers};
-use crate::wire::{self, Malformed};
+use crate::wire::{Malformed, Reader};
 
 impl<'a> Message<'a> {
     /// Decodes one message, which must occupy all of `bytes`.
     pub fn decode(bytes: &'a [u8]) -> Result<Message<'a>, DecodeError> {
-        let mut reader = Reader { bytes };
-        let message = reader.message()?;
-        if reader.bytes.is_empty() { Ok(message) } else { Err(DecodeError::Malformed) }
+        let mut reader = Reader::new(bytes);
+        let message = read_message(&mut reader)?;
+        if reader.is_empty() { Ok(message) } else { Err(DecodeError::Malformed) }
     }
 
     /// Given the first `bytes` of a message, returns its request ID if the message is a kind of request that
@@ -65,391 +65,322 @@ impl<'a> Message<'a> {
     }
 }
 
-/// The unread remainder of a message.
-struct Reader<'a> {
-    bytes: &'a [u8],
+impl From<Malformed> for DecodeError {
+    fn from(_: Malformed) -> DecodeError {
+        DecodeError::Malformed
+    }
 }
 
-impl<'a> Reader<'a> {
-    fn message(&mut self) -> Result<Message<'a>, DecodeError> {
-        let kind = self.u8()?;
-        Ok(match kind {
-            kind::APPLY => {
-                let request = self.request()?;
-                let (row, hints) = self.row()?;
-                Message::Apply { request, row, hints }
-            }
-            kind::APPLIED => Message::Applied { request: self.request()? },
-            kind::SUPERSEDED => Message::Superseded { request: self.request()?, by_rmw: self.bool()? },
-            kind::CAS => {
-                let (request, requested_at) = (self.request()?, Hlc(self.u64()?));
-                let expected_digest = self.u64()?;
-                let mode = match self.u8()? {
-                    0 => CasMode::Store,
-                    1 => CasMode::Prepare,
-                    2 => CasMode::Repeat,
-                    _ => return Err(DecodeError::Malformed),
-                };
-                let quorum_mode = if self.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
-                match self.row()? {
-                    (row, HintTargets::NONE) => {
-                        Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row }
-                    }
-                    _ => return Err(DecodeError::Malformed),
+fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError> {
+    let kind = reader.u8()?;
+    Ok(match kind {
+        kind::APPLY => {
+            let request = read_request(reader)?;
+            let (row, hints) = read_row(reader)?;
+            Message::Apply { request, row, hints }
+        }
+        kind::APPLIED => Message::Applied { request: read_request(reader)? },
+        kind::SUPERSEDED => Message::Superseded { request: read_request(reader)?, by_rmw: reader.bool()? },
+        kind::CAS => {
+            let (request, requested_at) = (read_request(reader)?, Hlc(reader.u64()?));
+            let expected_digest = reader.u64()?;
+            let mode = match reader.u8()? {
+                0 => CasMode::Store,
+                1 => CasMode::Prepare,
+                2 => CasMode::Repeat,
+                _ => return Err(DecodeError::Malformed),
+            };
+            let quorum_mode = if reader.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
+            match read_row(reader)? {
+                (row, HintTargets::NONE) => {
+                    Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row }
                 }
+                _ => return Err(DecodeError::Malformed),
             }
-            kind::CONFLICT => Message::Conflict { request: self.request()? },
-            kind::CAS_PREPARED => {
-                Message::CasPrepared { request: self.request()?, prepared_id: self.request()? }
-            }
-            kind::CAS_DECISION => {
-                let (request, prepared_id) = (self.request()?, self.request()?);
-                Message::CasDecision { request, prepared_id, is_commit: self.bool()? }
-            }
-            kind::PREPARE => Message::Prepare { request: self.request()?, bytes: self.take_remaining() },
-            kind::PREPARED => Message::Prepared { request: self.request()? },
-            kind::CANCEL => {
-                Message::Cancel { request: self.request()?, transaction: TransactionId(self.version()?) }
-            }
-            kind::PAXOS => {
-                let (request, transaction) = (self.request()?, TransactionId(self.version()?));
-                let (step, members) = self.decode_rest(|reader| {
-                    Ok((PaxosRequest::read(reader)?, reader.option(TransactionMembers::read)?))
-                })?;
-                Message::Paxos { request, transaction, step, members }
-            }
-            kind::VOTED => {
-                Message::Voted { request: self.request()?, reply: self.decode_rest(PaxosReply::read)? }
-            }
-            kind::FORGET => Message::Forget { transaction: TransactionId(self.version()?) },
-            kind::READ => Message::Read { request: self.request()?, level: self.level()?, key: self.key()? },
-            kind::DIGEST => {
-                Message::Digest { request: self.request()?, level: self.level()?, key: self.key()? }
-            }
-            kind::FOUND => Message::Found { request: self.request()?, record: self.record()? },
-            kind::DIGEST_REPLY => Message::DigestReply { request: self.request()?, digest: self.u64()? },
-            kind::MERGE_ROWS => {
-                Message::MergeRows { request: self.request()?, key: self.key()?, record: self.record()? }
-            }
-            kind::RMW => {
-                let (request, deadline) = (self.request()?, UnixMillis(self.u64()?));
-                let requested_at = Hlc(self.u64()?);
-                let former_primary = Some(NodeId(self.u64()?)).filter(|node| node.0 != 0);
-                let may_fail_over = self.bool()?;
-                let (read, write) = (self.consistency()?, self.level()?);
-                let levels = Levels { read, write: write.consistency, quorum_mode: write.quorum_mode };
-                let key = self.key()?;
-                let rmw = Rmw::decode(self.take_remaining()).map_err(|_| DecodeError::Malformed)?;
-                Message::Rmw {
-                    request,
-                    key,
-                    deadline,
-                    requested_at,
-                    former_primary,
-                    may_fail_over,
-                    levels,
-                    rmw,
-                }
-            }
-            kind::RMW_RESULT => Message::RmwResult {
-                request: self.request()?,
-                receipt: self.receipt()?,
-                result: self.rmw_result()?,
-            },
-            kind::PRIORITY => Message::Priority {
-                started_at: Hlc(self.u64()?),
-                sent_at: Hlc(self.u64()?),
-                key_hashes: self.key_hashes()?,
-            },
-            kind::FAILOVER => Message::Failover { key_hash: self.u64()?, requested_at: Hlc(self.u64()?) },
-            kind::CLOSING => Message::Closing,
-            kind::IN_PROGRESS => Message::InProgress { request: self.request()? },
-            kind::ROUTING_EPOCH => Message::RoutingEpoch { epoch: self.u64()? },
-            kind::FAILED => Message::Failed { request: self.request()?, reason: self.reason()? },
-            kind::SCAN => Message::Scan { request: self.request()?, range: self.scan_range()? },
-            kind::COUNT => Message::Count { request: self.request()?, slots: self.slots()? },
-            kind::SCANNED => {
-                let (request, next) = (self.request()?, self.optional_u64()?);
-                Message::Scanned { request, page: KeysPage { keys: self.live_keys()?, next } }
-            }
-            kind::COUNTED => Message::Counted { request: self.request()?, counts: self.counts()? },
-            kind::CLOCK_READ => Message::ClockRead { request: self.request()? },
-            kind::CLOCK_REPLY => Message::ClockReply { request: self.request()?, clock: Hlc(self.u64()?) },
-            kind::FLUSH => Message::Flush {
-                request: self.request()?,
-                databases: self.databases()?,
-                version: self.version()?,
-            },
-            kind::FLUSHED => Message::Flushed { request: self.request()? },
-            kind::TOPOLOGY => Message::Topology { bytes: self.take_remaining() },
-            kind::BOOTSTRAP => Message::Bootstrap { bytes: self.take_remaining() },
-            kind::GOSSIP => Message::Gossip { bytes: self.take_remaining() },
-            kind::TOMBSTONE_GC => Message::TombstoneGc { bytes: self.take_remaining() },
-            kind::RING_PAXOS => Message::RingPaxos { bytes: self.take_remaining() },
-            kind::KEY_USAGE => Message::KeyUsage { bytes: self.take_remaining() },
-            kind::ANTI_ENTROPY => Message::AntiEntropy { bytes: self.take_remaining() },
-            kind::RPC => Message::Rpc { request: self.request()?, bytes: self.take_remaining() },
-            kind::RUN_TRANSACTION => {
-                Message::RunTransaction { request: self.request()?, bytes: self.take_remaining() }
-            }
-            kind::RPC_REPLY => Message::RpcReply { request: self.request()?, bytes: self.take_remaining() },
-            kind::CHANGES_REQUEST => Message::ChangesRequest {
-                requested_at: MonoMicros(self.u64()?),
-                run_id: self.u64()?,
-                from_sequence: self.u64()?,
-            },
-            kind::CHANGES => Message::Changes {
-                requested_at: MonoMicros(self.u64()?),
-                run_id: self.u64()?,
-                changes: self.changes()?,
-            },
-            kind::PING => Message::Ping { nonce: self.u64()? },
-            kind::PONG => {
-                let nonce = self.u64()?;
-                let reading = match self.bytes.is_empty() {
-                    true => None,
-                    false => {
-                        Some(ClockReading { wall_us: self.u64()?, cluster_time_us: self.optional_u64()? })
-                    }
-                };
-                Message::Pong { nonce, reading }
-            }
-            kind::STORE_HINT => {
-                let (target, missed_version) = (NodeId(self.u64()?), self.version()?);
-                Message::StoreHint { target, missed_version, key: self.key()? }
-            }
-            unknown => return Err(DecodeError::UnknownKind(unknown)),
-        })
-    }
-
-    /// Reads a row and its *hint targets*: the replicas for which the receiver must store a hint.
-    fn row(&mut self) -> Result<(Row<'a>, HintTargets<'a>), DecodeError> {
-        let flags = self.u8()?;
-        let key = self.key()?;
-        let version = self.version()?;
-        let expiry = if flags & flag::EXPIRY != 0 { Some(UnixMillis(self.u64()?)) } else { None };
-        let hints = if flags & flag::HINT != 0 { self.hint_targets()? } else { HintTargets::NONE };
-        let (cell, body) = match flags & !flag::HINT {
-            flag::TOMBSTONE => (Cell::Register, Body::Tombstone),
-            flag::COUNTER => {
-                let cell = Cell::Counter { actor: self.u64()? };
-                (cell, Body::Counter { base: self.version()?, sum: i64::from_le_bytes(self.array()?) })
-            }
-            flag::SIBLINGS => {
-                let cell = Cell::Siblings { actor: self.u64()? };
-                let (base, set) = (self.version()?, self.take_remaining());
-                SiblingSet::decode(set).map_err(|_| DecodeError::Malformed)?;
-                (cell, Body::Siblings { base, set })
-            }
-            flag::PATCH => {
-                let patch = self.take_remaining();
-                Patch::decode(patch, version).ok_or(DecodeError::Malformed)?;
-                (Cell::Patch, Body::Value(patch))
-            }
-            string_flags => {
-                // The rotation moves the two bits of the string encoding to the lowest positions. Any
-                // unexpected flag ends up in a higher bit and makes the code invalid, so the row is rejected.
-                let encoding = StringEncoding::from_code(
-                    (string_flags & !flag::EXPIRY).rotate_right(flag::ENCODING_SHIFT),
-                );
-                (Cell::Register, Body::string(self.take_remaining(), encoding.ok_or(DecodeError::Malformed)?))
-            }
-        };
-        Ok((Row { key, cell, version, expiry, body }, hints))
-    }
-
-    /// Decodes the rest of the message with `read`, which must consume all of it.
-    fn decode_rest<T>(
-        &mut self,
-        read: impl FnOnce(&mut wire::Reader<'a>) -> Result<T, Malformed>,
-    ) -> Result<T, DecodeError> {
-        let mut reader = wire::Reader::new(self.take_remaining());
-        read(&mut reader).ok().filter(|_| reader.expect_end().is_ok()).ok_or(DecodeError::Malformed)
-    }
-
-    /// Reads the hint targets of a row whose `HINT` flag is set. Such a row must have at least one target.
-    fn hint_targets(&mut self) -> Result<HintTargets<'a>, DecodeError> {
-        let count = usize::from(self.u8()?);
-        let (ids, _) = self.take(count * 8)?.as_chunks::<8>();
-        HintTargets::new(ids).filter(|targets| !targets.is_empty()).ok_or(DecodeError::Malformed)
-    }
-
-    fn receipt(&mut self) -> Result<Option<Receipt>, DecodeError> {
-        match self.u8()? {
-            0 => Ok(None),
-            1 => {
-                let receipt;
-                (receipt, self.bytes) = Receipt::decode(self.bytes).map_err(|_| DecodeError::Malformed)?;
-                Ok(Some(receipt))
-            }
-            _ => Err(DecodeError::Malformed),
         }
-    }
-
-    fn rmw_result(&mut self) -> Result<Result<RmwReply, RmwError>, DecodeError> {
-        match self.u8()? {
-            0 => RmwReply::decode(self.take_remaining()).map(Ok).map_err(|_| DecodeError::Malformed),
-            1 => RmwError::from_code(self.u8()?).map(Err).map_err(|_| DecodeError::Malformed),
-            _ => Err(DecodeError::Malformed),
+        kind::CONFLICT => Message::Conflict { request: read_request(reader)? },
+        kind::CAS_PREPARED => {
+            Message::CasPrepared { request: read_request(reader)?, prepared_id: read_request(reader)? }
         }
-    }
-
-    fn reason(&mut self) -> Result<Reason, DecodeError> {
-        let [code, needed, count] = self.array()?;
-        Ok(match code {
-            reason::STORAGE => Reason::Storage,
-            reason::LARGE_COLLECTION => Reason::LargeCollection,
-            reason::OVERLOADED => Reason::Overloaded,
-            reason::BUSY => Reason::Busy,
-            reason::BLOCKED_BY_INTENT => Reason::BlockedByIntent,
-            reason::DECLINED => Reason::Declined,
-            reason::UNAVAILABLE => Reason::Unavailable { needed, alive: count },
-            reason::TIMEOUT => Reason::Timeout { needed, acked: count },
-            reason::DISK_FULL => Reason::DiskFull { needed, with_space: count },
-            _ => return Err(DecodeError::Malformed),
-        })
-    }
-
-    fn slots(&mut self) -> Result<SlotSet, DecodeError> {
-        SlotSet::from_bytes(self.take_remaining()).ok_or(DecodeError::Malformed)
-    }
-
-    fn key_hashes(&mut self) -> Result<Vec<u64>, DecodeError> {
-        let mut key_hashes = Vec::new();
-        while !self.bytes.is_empty() {
-            key_hashes.push(self.u64()?);
+        kind::CAS_DECISION => {
+            let (request, prepared_id) = (read_request(reader)?, read_request(reader)?);
+            Message::CasDecision { request, prepared_id, is_commit: reader.bool()? }
         }
-        Ok(key_hashes)
-    }
-
-    fn counts(&mut self) -> Result<Vec<KeyCount>, DecodeError> {
-        let mut counts = Vec::new();
-        while !self.bytes.is_empty() {
-            counts.push(KeyCount { keys: self.u64()?, expiring: self.u64()?, ttl_sum_ms: self.u64()? });
+        kind::PREPARE => Message::Prepare { request: read_request(reader)?, bytes: reader.take_remaining() },
+        kind::PREPARED => Message::Prepared { request: read_request(reader)? },
+        kind::CANCEL => {
+            Message::Cancel { request: read_request(reader)?, transaction: TransactionId(reader.version()?) }
         }
-        Ok(counts)
-    }
-
-    /// Reads the changed keys of a [`Message::Changes`], up to the end of the message.
-    fn changes(&mut self) -> Result<KeyChanges, DecodeError> {
-        let (next_position, is_list_complete) = (self.u64()?, self.bool()?);
-        let mut changes = Vec::new();
-        while is_list_complete && !self.bytes.is_empty() {
-            changes.push(KeyChange {
-                db: self.u8()?,
-                key: self.length_prefixed()?.to_vec(),
-                version: self.version()?,
-            });
+        kind::PAXOS => {
+            let (request, transaction) = (read_request(reader)?, TransactionId(reader.version()?));
+            let (step, members) = (PaxosRequest::read(reader)?, reader.option(TransactionMembers::read)?);
+            Message::Paxos { request, transaction, step, members }
         }
-        Ok(KeyChanges { next_position, changes: is_list_complete.then_some(changes) })
-    }
-
-    fn scan_range(&mut self) -> Result<ScanRange, DecodeError> {
-        Ok(ScanRange {
-            db: self.u8()?,
-            from: self.u64()?,
-            end: self.u64()?,
-            keys_max: u32::from_le_bytes(self.array()?),
-            bytes_max: u32::from_le_bytes(self.array()?),
-        })
-    }
-
-    /// Reads keys up to the end of the message. Each key consumes input bytes, so the size of the message
-    /// bounds the allocation.
-    fn live_keys(&mut self) -> Result<Vec<LiveKey>, DecodeError> {
-        let mut keys = Vec::new();
-        while !self.bytes.is_empty() {
-            let (name, digest) = (self.length_prefixed()?.to_vec(), self.u64()?);
-            let expiry = self.optional_u64()?.map(UnixMillis);
-            // `kind` is the type of the collection, or `None` for a string. `None` is encoded with the code
-            // of `ElementKind::Metadata`. That is unambiguous, because no collection has that type.
-            let kind = ElementKind::from_code(self.u8()?).filter(|kind| *kind != ElementKind::Metadata);
-            keys.push(LiveKey { name, digest, expiry, kind });
+        kind::VOTED => Message::Voted { request: read_request(reader)?, reply: PaxosReply::read(reader)? },
+        kind::FORGET => Message::Forget { transaction: TransactionId(reader.version()?) },
+        kind::READ => Message::Read {
+            request: read_request(reader)?,
+            level: read_level(reader)?,
+            key: read_key(reader)?,
+        },
+        kind::DIGEST => Message::Digest {
+            request: read_request(reader)?,
+            level: read_level(reader)?,
+            key: read_key(reader)?,
+        },
+        kind::FOUND => Message::Found { request: read_request(reader)?, record: read_record(reader)? },
+        kind::DIGEST_REPLY => Message::DigestReply { request: read_request(reader)?, digest: reader.u64()? },
+        kind::MERGE_ROWS => Message::MergeRows {
+            request: read_request(reader)?,
+            key: read_key(reader)?,
+            record: read_record(reader)?,
+        },
+        kind::RMW => {
+            let (request, deadline) = (read_request(reader)?, UnixMillis(reader.u64()?));
+            let requested_at = Hlc(reader.u64()?);
+            let former_primary = Some(NodeId(reader.u64()?)).filter(|node| node.0 != 0);
+            let may_fail_over = reader.bool()?;
+            let (read, write) = (read_consistency(reader)?, read_level(reader)?);
+            let levels = Levels { read, write: write.consistency, quorum_mode: write.quorum_mode };
+            let key = read_key(reader)?;
+            let rmw = Rmw::decode(reader.take_remaining()).map_err(|_| Malformed)?;
+            Message::Rmw { request, key, deadline, requested_at, former_primary, may_fail_over, levels, rmw }
         }
-        Ok(keys)
-    }
-
-    fn request(&mut self) -> Result<RequestId, DecodeError> {
-        self.u64().map(RequestId)
-    }
-
-    fn key(&mut self) -> Result<KeyRef<'a>, DecodeError> {
-        let (db, length) = (self.u8()?, u32::from_le_bytes(self.array()?));
-        let key = self.take((length & !(projection::WHOLE_IF_READY | projection::ELEMENTS)) as usize)?;
-        let projection = match length & (projection::WHOLE_IF_READY | projection::ELEMENTS) {
-            0 => Projection::Whole,
-            projection::WHOLE_IF_READY => Projection::WholeIfReady,
-            projection::ELEMENTS => Projection::Elements(self.length_prefixed()?),
-            _ => return Err(DecodeError::Malformed),
-        };
-        Ok(KeyRef::new(db, key).with_projection(projection))
-    }
-
-    fn record(&mut self) -> Result<Record, DecodeError> {
-        Record::decode(self.take_remaining()).map_err(|_| DecodeError::Malformed)
-    }
-
-    fn consistency(&mut self) -> Result<Consistency, DecodeError> {
-        Consistency::from_byte(self.u8()?).ok_or(DecodeError::Malformed)
-    }
-
-    fn level(&mut self) -> Result<Level, DecodeError> {
-        Level::from_byte(self.u8()?).ok_or(DecodeError::Malformed)
-    }
-
-    fn optional_u64(&mut self) -> Result<Option<u64>, DecodeError> {
-        let (presence_byte, value) = (self.u8()?, self.u64()?);
-        match presence_byte {
-            0 if value == 0 => Ok(None),
-            1 => Ok(Some(value)),
-            _ => Err(DecodeError::Malformed),
+        kind::RMW_RESULT => Message::RmwResult {
+            request: read_request(reader)?,
+            receipt: reader.option(Receipt::read)?,
+            result: read_rmw_result(reader)?,
+        },
+        kind::PRIORITY => Message::Priority {
+            started_at: Hlc(reader.u64()?),
+            sent_at: Hlc(reader.u64()?),
+            key_hashes: read_key_hashes(reader)?,
+        },
+        kind::FAILOVER => Message::Failover { key_hash: reader.u64()?, requested_at: Hlc(reader.u64()?) },
+        kind::CLOSING => Message::Closing,
+        kind::IN_PROGRESS => Message::InProgress { request: read_request(reader)? },
+        kind::ROUTING_EPOCH => Message::RoutingEpoch { epoch: reader.u64()? },
+        kind::FAILED => Message::Failed { request: read_request(reader)?, reason: read_reason(reader)? },
+        kind::SCAN => Message::Scan { request: read_request(reader)?, range: read_scan_range(reader)? },
+        kind::COUNT => Message::Count { request: read_request(reader)?, slots: read_slots(reader)? },
+        kind::SCANNED => {
+            let (request, next) = (read_request(reader)?, reader.option(Reader::u64)?);
+            Message::Scanned { request, page: KeysPage { keys: read_live_keys(reader)?, next } }
         }
-    }
-
-    fn databases(&mut self) -> Result<DatabaseRange, DecodeError> {
-        let databases = DatabaseRange { first: self.u8()?, last: self.u8()? };
-        if databases.first <= databases.last { Ok(databases) } else { Err(DecodeError::Malformed) }
-    }
-
-    fn version(&mut self) -> Result<Version, DecodeError> {
-        Ok(Version { hlc: Hlc(self.u64()?), node: self.u64()? })
-    }
-
-    fn length_prefixed(&mut self) -> Result<&'a [u8], DecodeError> {
-        let length = u32::from_le_bytes(self.array()?);
-        self.take(usize::try_from(length).map_err(|_| DecodeError::Malformed)?)
-    }
-
-    fn take_remaining(&mut self) -> &'a [u8] {
-        std::mem::take(&mut self.bytes)
-    }
-
-    fn u64(&mut self) -> Result<u64, DecodeError> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    fn bool(&mut self) -> Result<bool, DecodeError> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(DecodeError::Malformed),
+        kind::COUNTED => Message::Counted { request: read_request(reader)?, counts: read_counts(reader)? },
+        kind::CLOCK_READ => Message::ClockRead { request: read_request(reader)? },
+        kind::CLOCK_REPLY => {
+            Message::ClockReply { request: read_request(reader)?, clock: Hlc(reader.u64()?) }
         }
-    }
+        kind::FLUSH => Message::Flush {
+            request: read_request(reader)?,
+            databases: read_databases(reader)?,
+            version: reader.version()?,
+        },
+        kind::FLUSHED => Message::Flushed { request: read_request(reader)? },
+        kind::TOPOLOGY => Message::Topology { bytes: reader.take_remaining() },
+        kind::BOOTSTRAP => Message::Bootstrap { bytes: reader.take_remaining() },
+        kind::GOSSIP => Message::Gossip { bytes: reader.take_remaining() },
+        kind::TOMBSTONE_GC => Message::TombstoneGc { bytes: reader.take_remaining() },
+        kind::RING_PAXOS => Message::RingPaxos { bytes: reader.take_remaining() },
+        kind::KEY_USAGE => Message::KeyUsage { bytes: reader.take_remaining() },
+        kind::ANTI_ENTROPY => Message::AntiEntropy { bytes: reader.take_remaining() },
+        kind::RPC => Message::Rpc { request: read_request(reader)?, bytes: reader.take_remaining() },
+        kind::RUN_TRANSACTION => {
+            Message::RunTransaction { request: read_request(reader)?, bytes: reader.take_remaining() }
+        }
+        kind::RPC_REPLY => {
+            Message::RpcReply { request: read_request(reader)?, bytes: reader.take_remaining() }
+        }
+        kind::CHANGES_REQUEST => Message::ChangesRequest {
+            requested_at: MonoMicros(reader.u64()?),
+            run_id: reader.u64()?,
+            from_sequence: reader.u64()?,
+        },
+        kind::CHANGES => Message::Changes {
+            requested_at: MonoMicros(reader.u64()?),
+            run_id: reader.u64()?,
+            changes: read_changes(reader)?,
+        },
+        kind::PING => Message::Ping { nonce: reader.u64()? },
+        kind::PONG => {
+            let nonce = reader.u64()?;
+            let reading = match reader.is_empty() {
+                true => None,
+                false => Some(ClockReading {
+                    wall_us: reader.u64()?,
+                    cluster_time_us: reader.option(Reader::u64)?,
+                }),
+            };
+            Message::Pong { nonce, reading }
+        }
+        kind::STORE_HINT => {
+            let (target, missed_version) = (NodeId(reader.u64()?), reader.version()?);
+            Message::StoreHint { target, missed_version, key: read_key(reader)? }
+        }
+        unknown => return Err(DecodeError::UnknownKind(unknown)),
+    })
+}
 
-    fn u8(&mut self) -> Result<u8, DecodeError> {
-        let [byte] = self.array()?;
-        Ok(byte)
-    }
+/// Reads a row and its *hint targets*: the replicas for which the receiver must store a hint.
+fn read_row<'a>(reader: &mut Reader<'a>) -> Result<(Row<'a>, HintTargets<'a>), Malformed> {
+    let flags = reader.u8()?;
+    let key = read_key(reader)?;
+    let version = reader.version()?;
+    let expiry = if flags & flag::EXPIRY != 0 { Some(UnixMillis(reader.u64()?)) } else { None };
+    let hints = if flags & flag::HINT != 0 { read_hint_targets(reader)? } else { HintTargets::NONE };
+    let (cell, body) = match flags & !flag::HINT {
+        flag::TOMBSTONE => (Cell::Register, Body::Tombstone),
+        flag::COUNTER => {
+            let cell = Cell::Counter { actor: reader.u64()? };
+            (cell, Body::Counter { base: reader.version()?, sum: i64::from_le_bytes(reader.array()?) })
+        }
+        flag::SIBLINGS => {
+            let cell = Cell::Siblings { actor: reader.u64()? };
+            let (base, set) = (reader.version()?, reader.take_remaining());
+            SiblingSet::decode(set).map_err(|_| Malformed)?;
+            (cell, Body::Siblings { base, set })
+        }
+        flag::PATCH => {
+            let patch = reader.take_remaining();
+            Patch::decode(patch, version).ok_or(Malformed)?;
+            (Cell::Patch, Body::Value(patch))
+        }
+        string_flags => {
+            // The rotation moves the two bits of the string encoding to the lowest positions. Any
+            // unexpected flag ends up in a higher bit and makes the code invalid, so the row is rejected.
+            let encoding =
+                StringEncoding::from_code((string_flags & !flag::EXPIRY).rotate_right(flag::ENCODING_SHIFT));
+            (Cell::Register, Body::string(reader.take_remaining(), encoding.ok_or(Malformed)?))
+        }
+    };
+    Ok((Row { key, cell, version, expiry, body }, hints))
+}
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let (head, tail) = self.bytes.split_first_chunk().ok_or(DecodeError::Malformed)?;
-        self.bytes = tail;
-        Ok(*head)
-    }
+/// Reads the hint targets of a row whose `HINT` flag is set. Such a row must have at least one target.
+fn read_hint_targets<'a>(reader: &mut Reader<'a>) -> Result<HintTargets<'a>, Malformed> {
+    let count = usize::from(reader.u8()?);
+    let (ids, _) = reader.bytes(count * 8)?.as_chunks::<8>();
+    HintTargets::new(ids).filter(|targets| !targets.is_empty()).ok_or(Malformed)
+}
 
-    fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        let (head, tail) = self.bytes.split_at_checked(length).ok_or(DecodeError::Malformed)?;
-        self.bytes = tail;
-        Ok(head)
+fn read_rmw_result(reader: &mut Reader<'_>) -> Result<Result<RmwReply, RmwError>, Malformed> {
+    match reader.u8()? {
+        0 => RmwReply::decode(reader.take_remaining()).map(Ok).map_err(|_| Malformed),
+        1 => RmwError::from_code(reader.u8()?).map(Err).map_err(|_| Malformed),
+        _ => Err(Malformed),
     }
+}
+
+fn read_reason(reader: &mut Reader<'_>) -> Result<Reason, Malformed> {
+    let [code, needed, count] = reader.array()?;
+    Ok(match code {
+        reason::STORAGE => Reason::Storage,
+        reason::LARGE_COLLECTION => Reason::LargeCollection,
+        reason::OVERLOADED => Reason::Overloaded,
+        reason::BUSY => Reason::Busy,
+        reason::BLOCKED_BY_INTENT => Reason::BlockedByIntent,
+        reason::DECLINED => Reason::Declined,
+        reason::UNAVAILABLE => Reason::Unavailable { needed, alive: count },
+        reason::TIMEOUT => Reason::Timeout { needed, acked: count },
+        reason::DISK_FULL => Reason::DiskFull { needed, with_space: count },
+        _ => return Err(Malformed),
+    })
+}
+
+fn read_slots(reader: &mut Reader<'_>) -> Result<SlotSet, Malformed> {
+    SlotSet::from_bytes(reader.take_remaining()).ok_or(Malformed)
+}
+
+fn read_key_hashes(reader: &mut Reader<'_>) -> Result<Vec<u64>, Malformed> {
+    let mut key_hashes = Vec::new();
+    while !reader.is_empty() {
+        key_hashes.push(reader.u64()?);
+    }
+    Ok(key_hashes)
+}
+
+fn read_counts(reader: &mut Reader<'_>) -> Result<Vec<KeyCount>, Malformed> {
+    let mut counts = Vec::new();
+    while !reader.is_empty() {
+        counts.push(KeyCount { keys: reader.u64()?, expiring: reader.u64()?, ttl_sum_ms: reader.u64()? });
+    }
+    Ok(counts)
+}
+
+/// Reads the changed keys of a [`Message::Changes`], up to the end of the message.
+fn read_changes(reader: &mut Reader<'_>) -> Result<KeyChanges, Malformed> {
+    let (next_position, is_list_complete) = (reader.u64()?, reader.bool()?);
+    let mut changes = Vec::new();
+    while is_list_complete && !reader.is_empty() {
+        changes.push(KeyChange {
+            db: reader.u8()?,
+            key: read_u32_prefixed(reader)?.to_vec(),
+            version: reader.version()?,
+        });
+    }
+    Ok(KeyChanges { next_position, changes: is_list_complete.then_some(changes) })
+}
+
+fn read_scan_range(reader: &mut Reader<'_>) -> Result<ScanRange, Malformed> {
+    Ok(ScanRange {
+        db: reader.u8()?,
+        from: reader.u64()?,
+        end: reader.u64()?,
+        keys_max: u32::from_le_bytes(reader.array()?),
+        bytes_max: u32::from_le_bytes(reader.array()?),
+    })
+}
+
+/// Reads keys up to the end of the message. Each key consumes input bytes, so the size of the message
+/// bounds the allocation.
+fn read_live_keys(reader: &mut Reader<'_>) -> Result<Vec<LiveKey>, Malformed> {
+    let mut keys = Vec::new();
+    while !reader.is_empty() {
+        let (name, digest) = (read_u32_prefixed(reader)?.to_vec(), reader.u64()?);
+        let expiry = reader.option(Reader::u64)?.map(UnixMillis);
+        // `kind` is the type of the collection, or `None` for a string. `None` is encoded with the code
+        // of `ElementKind::Metadata`. That is unambiguous, because no collection has that type.
+        let kind = ElementKind::from_code(reader.u8()?).filter(|kind| *kind != ElementKind::Metadata);
+        keys.push(LiveKey { name, digest, expiry, kind });
+    }
+    Ok(keys)
+}
+
+fn read_request(reader: &mut Reader<'_>) -> Result<RequestId, Malformed> {
+    reader.u64().map(RequestId)
+}
+
+fn read_key<'a>(reader: &mut Reader<'a>) -> Result<KeyRef<'a>, Malformed> {
+    let (db, length) = (reader.u8()?, u32::from_le_bytes(reader.array()?));
+    let key = reader.bytes((length & !(projection::WHOLE_IF_READY | projection::ELEMENTS)) as usize)?;
+    let projection = match length & (projection::WHOLE_IF_READY | projection::ELEMENTS) {
+        0 => Projection::Whole,
+        projection::WHOLE_IF_READY => Projection::WholeIfReady,
+        projection::ELEMENTS => Projection::Elements(read_u32_prefixed(reader)?),
+        _ => return Err(Malformed),
+    };
+    Ok(KeyRef::new(db, key).with_projection(projection))
+}
+
+fn read_record(reader: &mut Reader<'_>) -> Result<Record, Malformed> {
+    Record::decode(reader.take_remaining()).map_err(|_| Malformed)
+}
+
+fn read_consistency(reader: &mut Reader<'_>) -> Result<Consistency, Malformed> {
+    Consistency::from_byte(reader.u8()?).ok_or(Malformed)
+}
+
+fn read_level(reader: &mut Reader<'_>) -> Result<Level, Malformed> {
+    Level::from_byte(reader.u8()?).ok_or(Malformed)
+}
+
+fn read_databases(reader: &mut Reader<'_>) -> Result<DatabaseRange, Malformed> {
+    let databases = DatabaseRange { first: reader.u8()?, last: reader.u8()? };
+    if databases.first <= databases.last { Ok(databases) } else { Err(Malformed) }
+}
+
+fn read_u32_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+    let length = u32::from_le_bytes(reader.array()?);
+    reader.bytes(usize::try_from(length).map_err(|_| Malformed)?)
 }

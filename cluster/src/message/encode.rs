@@ -101,7 +101,7 @@ impl Message<'_> {
                     }
                     Err(error) => {
                         out.push(1);
-                        out.push(error.code());
+                        out.push(*error as u8);
                     }
                 }
             }
@@ -126,11 +126,11 @@ impl Message<'_> {
             }
             Message::Scanned { request, page } => {
                 put_header(out, kind::SCANNED, *request);
-                put_optional_u64(out, page.next);
+                wire::put_option(out, page.next, put_u64);
                 for LiveKey { name, digest, expiry, kind } in &page.keys {
                     put_bytes(out, name);
                     put_u64(out, *digest);
-                    put_optional_u64(out, expiry.map(|at| at.0));
+                    wire::put_option(out, expiry.map(|at| at.0), put_u64);
                     out.push(kind.map_or(0, |kind| kind as u8));
                 }
             }
@@ -183,7 +183,7 @@ impl Message<'_> {
                 put_header(out, kind::PONG, RequestId(*nonce));
                 if let Some(reading) = reading {
                     put_u64(out, reading.wall_us);
-                    put_optional_u64(out, reading.cluster_time_us);
+                    wire::put_option(out, reading.cluster_time_us, put_u64);
                 }
             }
             Message::StoreHint { target, key, missed_version } => {
@@ -328,11 +328,6 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 /// fewer than 2^30 bytes.
 fn length_field(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
-}
-
-fn put_optional_u64(out: &mut Vec<u8>, value: Option<u64>) {
-    out.push(u8::from(value.is_some()));
-    put_u64(out, value.unwrap_or(0));
 }
 
 fn put_version(out: &mut Vec<u8>, version: Version) {

@@ -124,7 +124,7 @@ impl<'a> PubSubMessage<'a> {
             code::BARRIER => PubSubMessage::Barrier,
             code::PUBLISH | code::DELIVER | code::SUBSCRIBER_COUNT | code::CHANNEL_NAMES => {
                 let kind = kind_of(reader.u8()?)?;
-                let channel = read_length_prefixed(&mut reader)?;
+                let channel = reader.length_prefixed()?;
                 let tail = reader.take_remaining();
                 match code {
                     code::PUBLISH => PubSubMessage::Publish { kind, channel, payload: tail },
@@ -164,7 +164,7 @@ impl PubSubResponse {
             code::CHANNEL_NAMES => {
                 let mut names = Vec::new();
                 while reader.expect_end().is_err() {
-                    names.push(read_length_prefixed(&mut reader)?.into());
+                    names.push(reader.length_prefixed()?.into());
                 }
                 PubSubResponse::ChannelNames(names)
             }
@@ -188,9 +188,4 @@ fn kind_of(code: u8) -> Result<SubscriptionKind, Malformed> {
         .into_iter()
         .find(|kind| *kind as u8 == code)
         .ok_or(Malformed)
-}
-
-fn read_length_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
-    let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
-    reader.bytes(length)
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{CHUNK_BYTES, parse_integer};
 
-use crate::args::is_keyword;
+use crate::args::{is_keyword, parse_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 use crate::operation::Rmw;
 use crate::operation::bitfield::{BitAction, BitField, BitSubcommand, Overflow};
-use crate::options::{BAD_BIT_OFFSET, integer, parse_bit_offset};
+use crate::options::{BAD_BIT_OFFSET, parse_bit_offset};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, KeyFlags};
 use crate::value::{rmw, with_string};
@@ -102,7 +102,7 @@ fn parse(args: &OwnedArgs, bytes_max: u64) -> Result<Vec<BitSubcommand>, Command
         };
         let field = parse_field(&mut remaining_args, bytes_max)?;
         let operand =
-            if argument_count == 3 { integer(remaining_args.next().unwrap_or_default())? } else { 0 };
+            if argument_count == 3 { parse_i64(remaining_args.next().unwrap_or_default())? } else { 0 };
         subcommands.push(BitSubcommand { field, action, overflow, operand });
     }
     Ok(subcommands)

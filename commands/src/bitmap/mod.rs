@@ -6,12 +6,12 @@ pub(crate) mod bits;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{Record, StringEncoding, UnixMillis};
 
-use crate::args::{is_keyword, number};
+use crate::args::{is_keyword, number, parse_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 use crate::operation::{ExpiryChange, Rmw, SetCondition};
-use crate::options::{self, integer};
+use crate::options::{self};
 use crate::records::Records;
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyOp, KeyResult};
@@ -83,7 +83,7 @@ fn bitcount(record: &Record, args: Args<'_>, now: UnixMillis) -> CommandResult {
         let Some(text) = text else { return Ok(Reply::Integer(0)) };
         let range = match args.len() {
             2 => Some(BitRange::all(text.len())),
-            4 | 5 => match (integer(args.arg(2))?, integer(args.arg(3))?) {
+            4 | 5 => match (parse_i64(args.arg(2))?, parse_i64(args.arg(3))?) {
                 (start, end) if is_backward(start, end) => None,
                 (start, end) => BitRange::resolve(text.len(), start, end, parse_unit(args, 4)?),
             },
@@ -108,9 +108,9 @@ fn bitpos<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
             if args.len() > 6 {
                 return Err(CommandError::SYNTAX);
             }
-            let start = if args.len() > 3 { integer(args.arg(3))? } else { 0 };
+            let start = if args.len() > 3 { parse_i64(args.arg(3))? } else { 0 };
             let unit = parse_unit(args, 5)?;
-            let end = if args.len() > 4 { Some(integer(args.arg(4))?) } else { None };
+            let end = if args.len() > 4 { Some(parse_i64(args.arg(4))?) } else { None };
             let Some(range) = BitRange::resolve(text.len(), start, end.unwrap_or(-1), unit) else {
                 return Ok(Reply::Integer(-1));
             };
@@ -185,7 +185,7 @@ fn parse_unit(args: Args<'_>, index: usize) -> Result<RangeUnit, CommandError> {
 }
 
 fn parse_searched_bit(arg: &[u8]) -> Result<bool, CommandError> {
-    match integer(arg)? {
+    match parse_i64(arg)? {
         0 => Ok(false),
         1 => Ok(true),
         _ => Err(BAD_BIT_ARGUMENT),

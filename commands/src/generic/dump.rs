@@ -5,13 +5,12 @@ use gyre_protocol::{OwnedArgs, Reply};
 use gyre_rdb::{Error, Value};
 use gyre_storage::{UnixMillis, ValueView};
 
-use crate::args::is_keyword;
+use crate::args::{is_keyword, parse_i64};
 use crate::dump::{check_restorable, from_rdb, to_rdb};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
-use crate::options::integer;
 use crate::replace::replace;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
@@ -89,7 +88,7 @@ impl RestoreOptions {
                 () => return Err(CommandError::SYNTAX),
             };
             let (max, error) = max_and_error;
-            let number = integer(args.next().ok_or(CommandError::SYNTAX)?)?;
+            let number = parse_i64(args.next().ok_or(CommandError::SYNTAX)?)?;
             if !(0..=max).contains(&number) {
                 return Err(error);
             }
@@ -155,7 +154,7 @@ fn parse(
     args: &OwnedArgs,
     options: RestoreOptions,
 ) -> Result<(Option<UnixMillis>, Value), CommandError> {
-    let ttl = u64::try_from(integer(args.get(2))?).map_err(|_| BAD_TTL)?;
+    let ttl = u64::try_from(parse_i64(args.get(2))?).map_err(|_| BAD_TTL)?;
     let base_ms = if options.is_ttl_absolute { 0 } else { cx.now().0 };
     let expiry = (ttl > 0).then(|| UnixMillis(base_ms.saturating_add(ttl)));
     match gyre_rdb::restore(args.get(3), decoded_bytes_max(cx, args.get(3))) {

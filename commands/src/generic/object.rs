@@ -5,13 +5,11 @@ use gyre_storage::{
     EMBSTR_BYTES_MAX, Element, ElementKind, Record, StringEncoding, UnixMillis, ValueView, parse_integer,
 };
 
-use crate::args::is_keyword;
+use crate::args::{is_keyword, parse_i64};
 use crate::collection::CollectionCommand;
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
-use crate::options::integer;
-use crate::reply::CommandReply;
 use crate::spec::key_spec::keys;
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::value::collection_of;
@@ -52,7 +50,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// so that a large collection need not be transferred.
 pub(crate) const ENCODING: CollectionCommand = CollectionCommand::internal("gyre.encoding", |key, _| {
     let encoding = collection_encoding(key);
-    Ok(if encoding.is_empty() { CommandReply::Nil } else { CommandReply::bytes(encoding.as_bytes()) })
+    Ok(if encoding.is_empty() { Reply::Null } else { Reply::bulk(encoding.as_bytes()) })
 });
 
 const FREQUENCY_NOT_TRACKED: CommandError = CommandError::text(
@@ -111,7 +109,7 @@ async fn memory_usage(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let mut options = args.from(3);
     while let Some(option) = options.next() {
         let argument = options.next().ok_or(CommandError::SYNTAX)?;
-        if !is_keyword(option, "samples") || integer(argument)? < 0 {
+        if !is_keyword(option, "samples") || parse_i64(argument)? < 0 {
             return Err(CommandError::SYNTAX);
         }
     }

@@ -15,7 +15,6 @@ use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
 use crate::records::Records;
 use crate::replace::replace;
-use crate::reply::{CollectionError, CommandReply};
 use crate::sort::{SortLookup, SortOptions};
 use crate::spec::key_spec::{derived_keys, key, key_anywhere_after};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
@@ -49,10 +48,10 @@ const LOOKUPS_PER_BATCH: usize = 512;
 /// `LIMIT`. It can run on the key's primary, so it is used only if the order does not depend on other keys.
 /// The caller applies `GET` and `STORE`.
 pub(crate) const SORT_ELEMENTS: CollectionCommand = CollectionCommand::internal("gyre.sort", |key, args| {
-    let (caller, args) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+    let (caller, args) = args.split_first().ok_or(CommandError::SYNTAX)?;
     let mut options = SortOptions::parse(args, true)?;
     options.is_for_script = is_keyword(caller, "script");
-    Ok(CommandReply::Array(options.run(key, &[])?.elements.into_iter().map(CommandReply::Bytes).collect()))
+    Ok(Reply::Array(options.run(key, &[])?.elements.into_iter().map(Reply::Bulk).collect()))
 });
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
@@ -81,7 +80,7 @@ async fn sort(cx: &dyn DynKeyspace, args: &OwnedArgs, may_store: bool) -> Comman
     footprint.add_values(cx, sort_result.bytes_for_get_options())?;
     let get_option_values = look_up(cx, sort_result.lookups(), &footprint).await?;
     let Some(destination) = &options.destination else {
-        return Ok(Reply::from(sort_result.into_reply(get_option_values)));
+        return Ok(sort_result.into_reply(get_option_values));
     };
     let values = sort_result.values(get_option_values);
     // `replace` counts the values against the memory budget itself, so release them from `footprint` to avoid

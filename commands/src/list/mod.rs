@@ -5,12 +5,13 @@ pub(crate) mod moves;
 
 use std::ops::Range;
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args;
 use crate::args::{is_keyword, magnitude, parse_at_least, parse_i64, parse_negatable_i64};
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::{End, KeyView};
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 
@@ -93,148 +94,143 @@ const KIND: ElementKind = ElementKind::List;
 
 impl End {
     /// Parses `LEFT` or `RIGHT`.
-    pub fn parse(arg: &[u8]) -> Result<End, CollectionError> {
+    pub fn parse(arg: &[u8]) -> Result<End, CommandError> {
         match arg {
             _ if is_keyword(arg, "left") => Ok(End::Left),
             _ if is_keyword(arg, "right") => Ok(End::Right),
-            _ => Err(CollectionError::SYNTAX),
+            _ => Err(CommandError::SYNTAX),
         }
     }
 }
 
 /// `LPUSH key element …`: returns the new length.
-fn lpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn lpush(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     push(key, args, End::Left)
 }
 
 /// `RPUSH key element …`: returns the new length.
-fn rpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn rpush(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     push(key, args, End::Right)
 }
 
 /// `LPUSHX key element …`: `LPUSH`, but only if the list exists.
-fn lpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn lpushx(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Left)
 }
 
 /// `RPUSHX key element …`: `RPUSH`, but only if the list exists.
-fn rpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn rpushx(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Right)
 }
 
 /// Pushes each of `elements` onto the given `end` of the list, and returns the new length.
-fn push(key: &mut KeyView, elements: &[&[u8]], end: End) -> Result<CommandReply, CollectionError> {
+fn push(key: &mut KeyView, elements: &[&[u8]], end: End) -> CommandResult {
     key.check_kind(KIND)?;
     elements.iter().for_each(|element| key.push(end, element));
-    Ok(CommandReply::count(key.len(KIND)))
+    Ok(Reply::count(key.len(KIND)))
 }
 
 /// `LPOP key [count]`: returns the removed elements.
-fn lpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn lpop(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     pop(key, args, End::Left, "ERR wrong number of arguments for 'lpop' command")
 }
 
 /// `RPOP key [count]`: returns the removed elements, starting with the last element of the list.
-fn rpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn rpop(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     pop(key, args, End::Right, "ERR wrong number of arguments for 'rpop' command")
 }
 
 /// Implements `LPOP` and `RPOP`. `arity_error` is the error text for a call with too many arguments.
-fn pop(
-    key: &mut KeyView,
-    args: &[&[u8]],
-    end: End,
-    arity_error: &'static str,
-) -> Result<CommandReply, CollectionError> {
+fn pop(key: &mut KeyView, args: &[&[u8]], end: End, arity_error: &'static str) -> CommandResult {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
-        _ => return Err(CollectionError::text(arity_error)),
+        _ => return Err(CommandError::text(arity_error)),
     };
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Ok(if count.is_some() { CommandReply::NilArray } else { CommandReply::Nil });
+        return Ok(if count.is_some() { Reply::NullArray } else { Reply::Null });
     }
     let popped = key.pop(KIND, end, count.unwrap_or(1));
-    let mut values = popped.iter().map(|element| CommandReply::bytes(element.value()));
+    let mut values = popped.iter().map(|element| Reply::bulk(element.value()));
     Ok(match count {
-        Some(_) => CommandReply::Array(values.collect()),
-        None => values.next().unwrap_or(CommandReply::Nil),
+        Some(_) => Reply::Array(values.collect()),
+        None => values.next().unwrap_or(Reply::Null),
     })
 }
 
 /// `LLEN key`.
-fn llen(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn llen(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(key.len(KIND)))
+    Ok(Reply::count(key.len(KIND)))
 }
 
 /// `LINDEX key index`.
-fn lindex(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn lindex(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Ok(CommandReply::Nil);
+        return Ok(Reply::Null);
     }
-    let &[index] = args else { return Err(CollectionError::SYNTAX) };
+    let &[index] = args else { return Err(CommandError::SYNTAX) };
     let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
     let element = resolved_index.and_then(|resolved_index| key.iter(KIND, resolved_index).next());
-    Ok(element.map_or(CommandReply::Nil, |element| CommandReply::bytes(element.value())))
+    Ok(element.map_or(Reply::Null, |element| Reply::bulk(element.value())))
 }
 
 /// `LRANGE key start stop`.
-fn lrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn lrange(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let range = parse_index_range(key, args)?;
     let elements = key.iter(KIND, range.start).take(range.len());
-    Ok(CommandReply::Array(elements.map(|element| CommandReply::bytes(element.value())).collect()))
+    Ok(Reply::Array(elements.map(|element| Reply::bulk(element.value())).collect()))
 }
 
 /// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.
-fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let range = parse_index_range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
     let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
     // As in Redis, the key counts as modified for `WATCH` even if no element is removed.
     key.touch();
     key.remove_all(ids);
-    Ok(CommandReply::Ok)
+    Ok(Reply::Ok)
 }
 
 /// `LSET key index element`.
-fn lset(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn lset(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Err(CollectionError::text("ERR no such key"));
+        return Err(CommandError::text("ERR no such key"));
     }
-    let &[index, element] = args else { return Err(CollectionError::SYNTAX) };
+    let &[index, element] = args else { return Err(CommandError::SYNTAX) };
     let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
     if resolved_index.is_some_and(|resolved_index| key.set_in_list(resolved_index, element)) {
-        Ok(CommandReply::Ok)
+        Ok(Reply::Ok)
     } else {
-        Err(CollectionError::text("ERR index out of range"))
+        Err(CommandError::text("ERR index out of range"))
     }
 }
 
 /// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, or -1 if the pivot is not found.
-fn linsert(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[position_keyword, pivot, element] = args else { return Err(CollectionError::SYNTAX) };
+fn linsert(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[position_keyword, pivot, element] = args else { return Err(CommandError::SYNTAX) };
     let is_after = is_keyword(position_keyword, "after");
     if !is_after && !is_keyword(position_keyword, "before") {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     }
     key.check_kind(KIND)?;
     let pivot_index = key.iter(KIND, 0).position(|candidate| candidate.value() == pivot);
     let Some(pivot_index) = pivot_index else {
-        return Ok(CommandReply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
+        return Ok(Reply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
     };
     key.insert_in_list(pivot_index + usize::from(is_after), element);
-    Ok(CommandReply::count(key.len(KIND)))
+    Ok(Reply::count(key.len(KIND)))
 }
 
 /// `LREM key count element`: removes the first `count` occurrences of `element`. If `count` is negative, it
 /// removes the last `-count` occurrences instead, and if `count` is 0, it removes all occurrences. Returns
 /// the number of elements removed.
-fn lrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
+fn lrem(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[count, element] = args else { return Err(CommandError::SYNTAX) };
     let count = parse_i64(count)?;
     key.check_kind(KIND)?;
     let (end, limit) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
@@ -243,13 +239,13 @@ fn lrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
     let ids: Vec<ElementId> = matching.map(|(_, candidate)| candidate.id).collect();
     let removed_count = ids.len();
     key.remove_all(ids);
-    Ok(CommandReply::count(removed_count))
+    Ok(Reply::count(removed_count))
 }
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of
 /// `element` or, with `COUNT`, the indexes of several occurrences.
-fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let Some((element, options)) = args.split_first() else { return Err(CollectionError::SYNTAX) };
+fn lpos(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let Some((element, options)) = args.split_first() else { return Err(CommandError::SYNTAX) };
     let (mut start_rank, mut count, mut max_len) = (1, None, 0);
     for option in options.chunks(2) {
         match option {
@@ -260,7 +256,7 @@ fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
             [name, value] if is_keyword(name, "maxlen") => {
                 max_len = parse_at_least(0, value, "ERR MAXLEN can't be negative")?;
             }
-            _ => return Err(CollectionError::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     key.check_kind(KIND)?;
@@ -269,19 +265,19 @@ fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
         .take(max_len)
         .filter(|(_, candidate)| candidate.value() == *element)
         .skip(magnitude(start_rank) - 1);
-    let mut indexes = matches.map(|(index, _)| CommandReply::count(index));
+    let mut indexes = matches.map(|(index, _)| Reply::count(index));
     Ok(match count {
-        None => indexes.next().unwrap_or(CommandReply::Nil),
-        Some(0) => CommandReply::Array(indexes.collect()),
-        Some(count) => CommandReply::Array(indexes.take(count).collect()),
+        None => indexes.next().unwrap_or(Reply::Null),
+        Some(0) => Reply::Array(indexes.collect()),
+        Some(count) => Reply::Array(indexes.take(count).collect()),
     })
 }
 
 /// Parses the `RANK` option of `LPOS`, which selects the first match to return: 1 is the match nearest to the
 /// head of the list, and -1 is the match nearest to the tail.
-fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
+fn parse_match_rank(arg: &[u8]) -> Result<i64, CommandError> {
     match parse_negatable_i64(arg)? {
-        0 => Err(CollectionError::text(
+        0 => Err(CommandError::text(
             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start \
              from the end of the list",
         )),
@@ -291,8 +287,8 @@ fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
 
 /// Parses the arguments `start stop`, and returns the list indexes that they select. `start` and `stop` are
 /// both inclusive.
-fn parse_index_range(key: &KeyView, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
-    let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
+fn parse_index_range(key: &KeyView, args: &[&[u8]]) -> Result<Range<usize>, CommandError> {
+    let &[start, stop] = args else { return Err(CommandError::SYNTAX) };
     let (start, stop) = (parse_i64(start)?, parse_i64(stop)?);
     key.check_kind(KIND)?;
     Ok(args::indexes_to_rank_range(start, stop, key.len(KIND)))

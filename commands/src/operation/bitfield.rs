@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::CommandReply;
+use gyre_protocol::Reply;
 use gyre_storage::ChunkedString;
 
 use super::edit::{StringEditor, check_length};
@@ -179,11 +179,11 @@ pub(super) fn run(string: &StringEditor<'_>, subcommands: &[BitSubcommand]) -> R
             let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
             let field =
                 BitField { offset: start as u64 * 8 + subcommand.field.offset % 8, ..subcommand.field };
-            BitSubcommand { field, ..*subcommand }.run(bytes).map_or(CommandReply::Nil, CommandReply::Integer)
+            BitSubcommand { field, ..*subcommand }.run(bytes).map_or(Reply::Null, Reply::Integer)
         };
         subcommands.iter().zip(&ranges).map(run).collect()
     });
-    let reply = RmwReply::Replies(vec![Ok(CommandReply::Array(replies))]);
+    let reply = RmwReply::Replies(vec![Ok(Reply::Array(replies))]);
     Ok(RmwEffect { row, reply, sibling_count_alert: None })
 }
 

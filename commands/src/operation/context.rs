@@ -62,11 +62,6 @@ impl CausalContext {
         *self == CausalContext::default()
     }
 
-    /// The greatest timestamp in the context.
-    pub fn newest_hlc(&self) -> Hlc {
-        self.base.hlc.max(Hlc(self.seen_writes.newest_timestamp()))
-    }
-
     /// Appends the encoded context to `out`. Unlike a token, this encoding has no header, so it is not tied
     /// to a key or a cluster.
     pub fn encode(&self, out: &mut Vec<u8>) {

@@ -118,8 +118,9 @@ pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<R
 mod tests {
     use std::collections::BTreeSet;
 
+    use crate::error::CommandError;
     use crate::rmw::UNKNOWN_COMMAND;
-    use crate::{CollectionError, CommandReply};
+    use gyre_protocol::Reply;
     use gyre_storage::siblings::Dot;
     use gyre_storage::{Hlc, KeyRef, ValueView, Version, parse_integer};
     use proptest::prelude::*;
@@ -185,7 +186,7 @@ mod tests {
             let mut commands = Vec::new();
             put_command(&mut commands, name, [&[member][..]].into_iter());
             let effect = apply(&Rmw::Collection { commands: &commands }, record, now, dot.actor)?;
-            let is_rejected = effect.reply == RmwReply::Replies(vec![Err(CollectionError::WrongType)]);
+            let is_rejected = effect.reply == RmwReply::Replies(vec![Err(CommandError::WRONG_TYPE)]);
             if is_rejected { Err(RmwError::WrongType) } else { Ok(effect) }
         };
         let (no_expiry, context) = (ExpiryChange::Clear, &mut Vec::new());
@@ -359,7 +360,7 @@ mod tests {
     }
 
     fn integer(number: i64) -> RmwReply {
-        RmwReply::Replies(vec![Ok(CommandReply::Integer(number))])
+        RmwReply::Replies(vec![Ok(Reply::Integer(number))])
     }
 
     #[test]
@@ -411,7 +412,7 @@ mod tests {
         let now = UnixMillis(1_000);
         let text = Record::from_register(Version { hlc: Hlc(1), node: 1 }, None, Some(b"text"));
         let (unchanged, reply) = pfadd(&text, &[b"a"], 1, 2, now);
-        let error = CollectionError::from(gyre_storage::hyperloglog::HyperLogLogError::WrongType);
+        let error = CommandError::from(gyre_storage::hyperloglog::HyperLogLogError::WrongType);
         assert_eq!((unchanged, reply), (text, RmwReply::Replies(vec![Err(error)])));
         let mut add_member = Vec::new();
         put_command(&mut add_member, b"sadd", [&b"a"[..]].into_iter());
@@ -422,10 +423,10 @@ mod tests {
         let effect = apply(&Rmw::Collection { commands: &pfadd_then_sadd }, &Record::ABSENT, now, 1).unwrap();
         assert_eq!(
             effect.reply,
-            RmwReply::Replies(vec![Ok(CommandReply::Integer(1)), Err(CollectionError::WrongType)])
+            RmwReply::Replies(vec![Ok(Reply::Integer(1)), Err(CommandError::WRONG_TYPE)])
         );
         let effect = apply(&Rmw::Collection { commands: &add_member }, &sketch, now, 1).unwrap();
-        assert_eq!(effect.reply, RmwReply::Replies(vec![Err(CollectionError::WrongType)]));
+        assert_eq!(effect.reply, RmwReply::Replies(vec![Err(CommandError::WRONG_TYPE)]));
     }
 
     #[test]
@@ -439,7 +440,7 @@ mod tests {
             assert!(effect.row.is_none(), "{commands:?}");
             assert_eq!(effect.reply, RmwReply::Replies(vec![Err(UNKNOWN_COMMAND)]), "{commands:?}");
         }
-        let replies = vec![Ok(CommandReply::Integer(1)), Err(UNKNOWN_COMMAND), Ok(CommandReply::Integer(0))];
+        let replies = vec![Ok(Reply::Integer(1)), Err(UNKNOWN_COMMAND), Ok(Reply::Integer(0))];
         assert_eq!(run(b"\x02\x04sadd\x01a\x01\x04nope\x02\x04sadd\x01a").reply, RmwReply::Replies(replies));
     }
 }

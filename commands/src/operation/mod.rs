@@ -23,6 +23,7 @@ mod edit;
 pub(crate) mod elements;
 mod expiry;
 pub mod limits;
+mod reply_codec;
 mod set;
 mod siblings;
 #[cfg(test)]
@@ -43,21 +44,22 @@ use gyre_storage::{
     Body, Cell, EMBSTR_BYTES_MAX, KeyRef, Patch, Record, Row, StringEncoding, UnixMillis, ValueView, Version,
 };
 
-use crate::reply::{CollectionError, CommandReply};
 use edit::StringEditor;
 
+use crate::error::CommandResult;
+
+pub use crate::error::RmwError;
 pub use elements::{key_view, put_command};
 pub use siblings::{
     ACTORS_REBASE_THRESHOLD, SIBLING_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_TOTAL_BYTES_MAX,
     SIBLINGS_WARN_THRESHOLD,
 };
-pub use wire::MalformedRmw;
 
 /// The maximum length of a string that an RMW builds, regardless of `proto-max-bulk-len`.
 pub const STRING_BYTES_MAX: u64 = 2 << 30;
 
 /// The condition under which a SET writes the key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::FromRepr)]
 pub enum SetCondition {
     /// Unconditionally.
     #[default]
@@ -81,7 +83,7 @@ pub enum ExpiryChange {
 }
 
 /// The condition under which an EXPIRE changes the key's expiry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::FromRepr)]
 pub enum ExpireCondition {
     /// Unconditionally.
     #[default]
@@ -280,62 +282,9 @@ pub enum RmwReply {
     /// A string value.
     Bytes(Vec<u8>),
     /// The reply or error of each command on a collection. For BITFIELD, this holds a single array reply.
-    Replies(Vec<Result<CommandReply, CollectionError>>),
+    Replies(Vec<CommandResult>),
     /// The result of the first RMW of a chain, and the integer reply of the second.
     Chain(Box<Result<RmwReply, RmwError>>, i64),
-}
-
-/// The reason why a read-modify-write was rejected. Displays as the error reply that the client receives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RmwError {
-    /// The key's value is not a 64-bit integer. For a counter, this refers to the value in its register.
-    #[error("ERR value is not an integer or out of range")]
-    NotAnInteger,
-    /// The sum overflows 64 bits.
-    #[error("ERR increment or decrement would overflow")]
-    Overflow,
-    /// The value or the increment is not a number.
-    #[error("ERR value is not a valid float")]
-    NotAFloat,
-    /// The sum of floats is not a finite number.
-    #[error("ERR increment would produce NaN or Infinity")]
-    NotFinite,
-    /// The string would exceed its maximum length.
-    #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
-    StringTooLong,
-    /// The value is longer than [`SIBLING_BYTES_MAX`].
-    #[error("ERR value exceeds the maximum size of a sibling (8 MiB)")]
-    SiblingTooLong,
-    /// The key's type does not match the command.
-    #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
-    WrongType,
-    /// The causal context cannot be decoded.
-    #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
-    BadContext,
-    /// The causal context has a timestamp that is more than `max-clock-skew` ahead of the primary's clock.
-    #[error(
-        "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-skew allows"
-    )]
-    ContextAheadOfClock,
-    /// The key's name is longer than [`limits::KEY_BYTES_MAX`] for a string, or longer than
-    /// [`limits::COLLECTION_KEY_BYTES_MAX`] for a collection.
-    #[error(
-        "ERR key name is too long: the limit is 65536 bytes for a string and 1024 bytes for a collection"
-    )]
-    KeyTooLong,
-    /// The key's name is stored again with every element, and in this write those copies would exceed
-    /// [`gyre_storage::REPEATED_NAME_BYTES_MAX`].
-    #[error(
-        "ERR key name length times number of elements exceeds 64 MiB: use a shorter name, or write fewer elements at once"
-    )]
-    KeyNameCopiesTooLarge,
-}
-
-impl RmwError {
-    /// Whether the write exceeds one of Gyre's [`limits`] on key names. Redis has no such limits.
-    pub fn exceeds_key_name_limit(self) -> bool {
-        matches!(self, RmwError::KeyTooLong | RmwError::KeyNameCopiesTooLarge)
-    }
 }
 
 /// The body of a row to be written. Unlike [`Body`], it owns its bytes.

@@ -1,7 +1,7 @@
 //! Tests of each read-modify-write, including the edge cases of Redis 7.2. A property test also compares
 //! sequences of read-modify-writes with a simple model of a string key.
 
-use crate::CommandReply;
+use gyre_protocol::Reply;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, StringEncoding, UnixMillis, Version};
 use proptest::prelude::*;
 
@@ -253,11 +253,11 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
         }
         out
     };
-    let replies = |replies| RmwReply::Replies(vec![Ok(CommandReply::Array(replies))]);
+    let replies = |replies| RmwReply::Replies(vec![Ok(Reply::Array(replies))]);
     let set =
         encode_subcommands(&[(BitAction::Set, 4, 1), (BitAction::Get, 90, 0), (BitAction::Set, 14, 99)]);
     let (record, reply) = record_after(Rmw::BitField { subcommands: &set }, &string(b"\xff", Some(SOON)));
-    assert_eq!(reply, replies(vec![CommandReply::Integer(15), CommandReply::Integer(0), CommandReply::Nil]));
+    assert_eq!(reply, replies(vec![Reply::Integer(15), Reply::Integer(0), Reply::Null]));
     assert_eq!(
         visible(&record),
         live(b"\xf1\0\0", Some(SOON)),
@@ -265,7 +265,7 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
     );
     let read = encode_subcommands(&[(BitAction::Get, 6, 0)]);
     let effect = run(Rmw::BitField { subcommands: &read }, &record);
-    assert_eq!(effect, RmwEffect::reply_only(replies(vec![CommandReply::Integer(4)])));
+    assert_eq!(effect, RmwEffect::reply_only(replies(vec![Reply::Integer(4)])));
     let out_of_range = encode_subcommands(&[(BitAction::Set, STRING_BYTES_MAX * 8 - 3, 1)]);
     let rejected = apply(&Rmw::BitField { subcommands: &out_of_range }, &Record::ABSENT, NOW, ACTOR);
     assert_eq!(rejected, Err(RmwError::StringTooLong));
@@ -471,7 +471,7 @@ proptest! {
         }
         for code in bytes {
             if let Ok(error) = RmwError::from_code(code) {
-                prop_assert_eq!(error.code(), code);
+                prop_assert_eq!(error as u8, code);
             }
         }
     }
@@ -566,8 +566,8 @@ fn model_after(old: ModelValue, rmw: &Rmw<'_>, reply: &RmwReply) -> ModelValue {
 
 #[test]
 fn the_variant_of_a_collection_error_does_not_depend_on_its_text() {
-    use crate::CollectionError::{InvalidOptions, Text, WrongType};
-    let errors = [WrongType, InvalidOptions, Text(WrongType.message().to_owned().into())];
+    use crate::CommandError::{InvalidOptions, Text};
+    let errors = [RmwError::WrongType.into(), InvalidOptions, Text(RmwError::WrongType.to_string().into())];
     let (reply, mut bytes) = (RmwReply::Replies(errors.map(Err).into()), Vec::new());
     reply.encode(&mut bytes);
     assert_eq!(RmwReply::decode(&bytes), Ok(reply));

@@ -5,16 +5,12 @@
 //! input. A decoded [`Rmw`] borrows from the input, whereas a decoded [`RmwReply`] owns a copy of its
 //! contents.
 
-use crate::{CollectionError, CommandReply};
-use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};
+use gyre_storage::wire::{Malformed, Reader, put_length_prefixed};
+use gyre_storage::{StringEncoding, UnixMillis};
 
 use super::context::CausalContext;
-use super::{ExpireCondition, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, bitfield};
-
-/// The bytes are not a valid encoding of a read-modify-write or of its reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("malformed read-modify-write")]
-pub struct MalformedRmw;
+use super::{ExpireCondition, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, bitfield, reply_codec};
+use crate::error::{CommandError, CommandResult};
 
 // The tags of the variants of `Rmw`.
 const SET: u8 = 1;
@@ -87,10 +83,7 @@ impl<'a> Rmw<'a> {
             Rmw::Persist => out.push(PERSIST),
             Rmw::SetSibling { context, value, expiry } => {
                 out.push(SET_SIBLING);
-                // The length fits in a `u32`, because a client sends its context as a string of at most
-                // `context::TOKEN_BYTES_MAX` bytes.
-                out.extend_from_slice(&u32::try_from(context.len()).unwrap_or(u32::MAX).to_le_bytes());
-                out.extend_from_slice(context);
+                put_length_prefixed(out, context);
                 put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
                 out.extend_from_slice(value);
             }
@@ -111,18 +104,18 @@ impl<'a> Rmw<'a> {
     }
 
     /// Decodes the output of [`Rmw::encode`]. Trailing bytes are an error.
-    pub fn decode(bytes: &'a [u8]) -> Result<Rmw<'a>, MalformedRmw> {
-        let mut reader = Reader(bytes);
+    pub fn decode(bytes: &'a [u8]) -> Result<Rmw<'a>, Malformed> {
+        let mut reader = Reader::new(bytes);
         let rmw = match reader.u8()? {
             SET => {
-                let condition = reader.set_condition()?;
+                let condition = SetCondition::from_repr(reader.u8()?.into()).ok_or(Malformed)?;
                 let get = reader.bool()?;
-                let encoding = StringEncoding::from_code(reader.u8()?).ok_or(MalformedRmw)?;
-                let expiry = reader.expiry()?;
+                let encoding = StringEncoding::from_code(reader.u8()?).ok_or(Malformed)?;
+                let expiry = read_expiry(&mut reader)?;
                 Rmw::Set { value: reader.take_remaining(), encoding, condition, expiry, get }
             }
             GET_DELETE => Rmw::GetDelete,
-            GET_EXPIRE => Rmw::GetExpire { expiry: reader.expiry()? },
+            GET_EXPIRE => Rmw::GetExpire { expiry: read_expiry(&mut reader)? },
             APPEND => {
                 let bytes_max = reader.u64()?;
                 Rmw::Append { value: reader.take_remaining(), bytes_max }
@@ -137,7 +130,7 @@ impl<'a> Rmw<'a> {
             }
             BIT_FIELD => {
                 let subcommands = reader.take_remaining();
-                bitfield::decode_subcommands(subcommands).ok_or(MalformedRmw)?;
+                bitfield::decode_subcommands(subcommands).ok_or(Malformed)?;
                 Rmw::BitField { subcommands }
             }
             ADD => Rmw::Add { delta: reader.i64()? },
@@ -145,32 +138,33 @@ impl<'a> Rmw<'a> {
             DELETE => Rmw::Delete,
             DELETE_IF_VERSION => Rmw::DeleteIfVersion { version: reader.version()? },
             SET_IF_VERSION => {
-                let (version, expiry) = (reader.version()?, reader.new_expiry()?);
+                let (version, expiry) = (reader.version()?, read_new_expiry(&mut reader)?);
                 Rmw::SetIfVersion { version, value: reader.take_remaining(), expiry }
             }
             DELETE_IF_EQUAL => Rmw::DeleteIfEqual { value: reader.take_remaining() },
             EXPIRE => {
-                let condition = reader.expire_condition()?;
+                let condition = ExpireCondition::from_repr(reader.u8()?.into()).ok_or(Malformed)?;
                 Rmw::Expire { at: UnixMillis(reader.u64()?), condition }
             }
             PERSIST => Rmw::Persist,
             SET_SIBLING => {
-                let (context, expiry) = (reader.context()?, reader.new_expiry()?);
+                let (context, expiry) =
+                    (validate_context(reader.length_prefixed()?)?, read_new_expiry(&mut reader)?);
                 Rmw::SetSibling { context, value: reader.take_remaining(), expiry }
             }
             DELETE_SIBLINGS => Rmw::DeleteSiblings { context: validate_context(reader.take_remaining())? },
             CHAIN => {
                 let length = usize::from(reader.u8()?);
-                let (second, first) = reader.take_remaining().split_at_checked(length).ok_or(MalformedRmw)?;
+                let (second, first) = reader.take_remaining().split_at_checked(length).ok_or(Malformed)?;
                 if !Rmw::decode(reject_chain(first)?)?.may_start_chain()
                     || !Rmw::decode(reject_chain(second)?)?.may_end_chain()
                 {
-                    return Err(MalformedRmw);
+                    return Err(Malformed);
                 }
                 Rmw::Chain { first, second }
             }
             COLLECTION => Rmw::Collection { commands: reader.take_remaining() },
-            _ => return Err(MalformedRmw),
+            _ => return Err(Malformed),
         };
         reader.expect_end()?;
         Ok(rmw)
@@ -183,11 +177,11 @@ const NIL: u8 = 2;
 const INTEGER: u8 = 3;
 const BYTES: u8 = 4;
 const REPLIES: u8 = 5;
-/// Marks an error in a list of replies. No encoded [`CommandReply`] starts with this byte.
+/// Marks an error in a list of replies. No encoded reply starts with this byte.
 const ERROR: u8 = 0xff;
-// The tags of the variants of `CollectionError`, which follow `ERROR`.
+// The tags of the variants of `CommandError`, which follow `ERROR`.
 const ERROR_TEXT: u8 = 0;
-const ERROR_WRONG_TYPE: u8 = 1;
+const ERROR_RMW: u8 = 1;
 const ERROR_INVALID_OPTIONS: u8 = 2;
 
 impl RmwReply {
@@ -202,7 +196,7 @@ impl RmwReply {
                 put_tagged(out, CHAIN, &second.to_le_bytes());
                 match &**first {
                     Ok(reply) => reply.encode(out),
-                    Err(error) => out.extend([ERROR, error.code()]),
+                    Err(error) => out.extend([ERROR, *error as u8]),
                 }
             }
             RmwReply::Replies(results) => {
@@ -210,19 +204,18 @@ impl RmwReply {
                 for result in results {
                     let mut encoded = Vec::new();
                     match result {
-                        Ok(result) => result.encode(&mut encoded),
+                        Ok(result) => reply_codec::encode(result, &mut encoded),
                         Err(error) => encode_collection_error(error, &mut encoded),
                     }
-                    varint::put(out, encoded.len() as u64);
-                    out.extend_from_slice(&encoded);
+                    put_length_prefixed(out, &encoded);
                 }
             }
         }
     }
 
     /// Decodes the output of [`RmwReply::encode`]. Trailing bytes are an error.
-    pub fn decode(bytes: &[u8]) -> Result<RmwReply, MalformedRmw> {
-        let mut reader = Reader(bytes);
+    pub fn decode(bytes: &[u8]) -> Result<RmwReply, Malformed> {
+        let mut reader = Reader::new(bytes);
         let reply = match reader.u8()? {
             DONE => RmwReply::Done,
             NIL => RmwReply::Nil,
@@ -237,83 +230,49 @@ impl RmwReply {
                 RmwReply::Chain(Box::new(first), second)
             }
             REPLIES => {
-                let (mut results, mut remaining) = (Vec::new(), reader.take_remaining());
-                while !remaining.is_empty() {
-                    let (length, after_field) = varint::take(remaining).ok_or(MalformedRmw)?;
-                    let length = usize::try_from(length).map_err(|_| MalformedRmw)?;
-                    let (encoded, after_field) = after_field.split_at_checked(length).ok_or(MalformedRmw)?;
-                    results.push(decode_collection_result(encoded)?);
-                    remaining = after_field;
+                let mut results = Vec::new();
+                while !reader.is_empty() {
+                    results.push(decode_collection_result(reader.length_prefixed()?)?);
                 }
                 RmwReply::Replies(results)
             }
-            _ => return Err(MalformedRmw),
+            _ => return Err(Malformed),
         };
         reader.expect_end()?;
         Ok(reply)
     }
 }
 
-fn encode_collection_error(error: &CollectionError, out: &mut Vec<u8>) {
+fn encode_collection_error(error: &CommandError, out: &mut Vec<u8>) {
     out.push(ERROR);
     match error {
-        CollectionError::WrongType => out.push(ERROR_WRONG_TYPE),
-        CollectionError::InvalidOptions => out.push(ERROR_INVALID_OPTIONS),
-        CollectionError::Text(text) => put_tagged(out, ERROR_TEXT, text.as_bytes()),
+        CommandError::Rmw(error) => out.extend([ERROR_RMW, *error as u8]),
+        CommandError::InvalidOptions => out.push(ERROR_INVALID_OPTIONS),
+        other => put_tagged(out, ERROR_TEXT, other.to_string().as_bytes()),
     }
 }
 
-fn decode_collection_result(bytes: &[u8]) -> Result<Result<CommandReply, CollectionError>, MalformedRmw> {
+fn decode_collection_result(bytes: &[u8]) -> Result<CommandResult, Malformed> {
     Ok(match bytes {
-        [ERROR, ERROR_WRONG_TYPE] => Err(CollectionError::WrongType),
-        [ERROR, ERROR_INVALID_OPTIONS] => Err(CollectionError::InvalidOptions),
+        &[ERROR, ERROR_RMW, code] => Err(RmwError::from_code(code)?.into()),
+        [ERROR, ERROR_INVALID_OPTIONS] => Err(CommandError::InvalidOptions),
         [ERROR, ERROR_TEXT, text @ ..] => {
-            Err(CollectionError::Text(String::from_utf8(text.to_vec()).map_err(|_| MalformedRmw)?.into()))
+            Err(CommandError::Text(String::from_utf8(text.to_vec()).map_err(|_| Malformed)?.into()))
         }
-        _ => Ok(CommandReply::decode(bytes).map_err(|_| MalformedRmw)?),
+        _ => Ok(reply_codec::decode(bytes)?),
     })
 }
 
 impl RmwError {
-    /// The error's code on the wire. Codes are never reused.
-    pub fn code(self) -> u8 {
-        match self {
-            RmwError::NotAnInteger => 1,
-            RmwError::Overflow => 2,
-            RmwError::NotAFloat => 3,
-            RmwError::NotFinite => 4,
-            RmwError::StringTooLong => 5,
-            RmwError::SiblingTooLong => 6,
-            RmwError::BadContext => 7,
-            RmwError::ContextAheadOfClock => 8,
-            RmwError::WrongType => 9,
-            RmwError::KeyTooLong => 10,
-            RmwError::KeyNameCopiesTooLarge => 11,
-        }
-    }
-
-    /// The inverse of [`RmwError::code`].
-    pub fn from_code(code: u8) -> Result<RmwError, MalformedRmw> {
-        Ok(match code {
-            1 => RmwError::NotAnInteger,
-            2 => RmwError::Overflow,
-            3 => RmwError::NotAFloat,
-            4 => RmwError::NotFinite,
-            5 => RmwError::StringTooLong,
-            6 => RmwError::SiblingTooLong,
-            7 => RmwError::BadContext,
-            8 => RmwError::ContextAheadOfClock,
-            9 => RmwError::WrongType,
-            10 => RmwError::KeyTooLong,
-            11 => RmwError::KeyNameCopiesTooLarge,
-            _ => return Err(MalformedRmw),
-        })
+    /// The error whose discriminant is `code`.
+    pub fn from_code(code: u8) -> Result<RmwError, Malformed> {
+        RmwError::from_repr(code).ok_or(Malformed)
     }
 }
 
 /// Returns `encoded` unless it is a chain. Chains do not nest, which bounds the depth of recursion.
-fn reject_chain(encoded: &[u8]) -> Result<&[u8], MalformedRmw> {
-    if encoded.first() == Some(&CHAIN) { Err(MalformedRmw) } else { Ok(encoded) }
+fn reject_chain(encoded: &[u8]) -> Result<&[u8], Malformed> {
+    if encoded.first() == Some(&CHAIN) { Err(Malformed) } else { Ok(encoded) }
 }
 
 fn put_tagged(out: &mut Vec<u8>, tag: u8, payload: &[u8]) {
@@ -330,95 +289,24 @@ fn put_expiry(out: &mut Vec<u8>, expiry: ExpiryChange) {
 }
 
 /// Returns `context` if it is a valid encoded [`CausalContext`].
-fn validate_context(context: &[u8]) -> Result<&[u8], MalformedRmw> {
-    CausalContext::decode(context).map(|_| context).map_err(|_| MalformedRmw)
+fn validate_context(context: &[u8]) -> Result<&[u8], Malformed> {
+    CausalContext::decode(context).map(|_| context).map_err(|_| Malformed)
 }
 
-/// Reads fields from the front of a message.
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedRmw> {
-        let (head, remaining) = self.0.split_first_chunk::<N>().ok_or(MalformedRmw)?;
-        self.0 = remaining;
-        Ok(*head)
+/// Reads the expiry of a newly written value, for which [`ExpiryChange::Keep`] is invalid.
+fn read_new_expiry(reader: &mut Reader<'_>) -> Result<Option<UnixMillis>, Malformed> {
+    match read_expiry(reader)? {
+        ExpiryChange::Clear => Ok(None),
+        ExpiryChange::At(at) => Ok(Some(at)),
+        ExpiryChange::Keep => Err(Malformed),
     }
+}
 
-    fn u8(&mut self) -> Result<u8, MalformedRmw> {
-        self.array::<1>().map(|[byte]| byte)
-    }
-
-    fn u64(&mut self) -> Result<u64, MalformedRmw> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    fn i64(&mut self) -> Result<i64, MalformedRmw> {
-        self.array().map(i64::from_le_bytes)
-    }
-
-    fn bool(&mut self) -> Result<bool, MalformedRmw> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(MalformedRmw),
-        }
-    }
-
-    fn version(&mut self) -> Result<Version, MalformedRmw> {
-        Ok(Version { hlc: Hlc(self.u64()?), node: self.u64()? })
-    }
-
-    /// Reads the expiry of a newly written value, for which [`ExpiryChange::Keep`] is invalid.
-    fn new_expiry(&mut self) -> Result<Option<UnixMillis>, MalformedRmw> {
-        match self.expiry()? {
-            ExpiryChange::Clear => Ok(None),
-            ExpiryChange::At(at) => Ok(Some(at)),
-            ExpiryChange::Keep => Err(MalformedRmw),
-        }
-    }
-
-    fn expiry(&mut self) -> Result<ExpiryChange, MalformedRmw> {
-        match self.u8()? {
-            0 => Ok(ExpiryChange::Keep),
-            1 => Ok(ExpiryChange::Clear),
-            2 => Ok(ExpiryChange::At(UnixMillis(self.u64()?))),
-            _ => Err(MalformedRmw),
-        }
-    }
-
-    fn set_condition(&mut self) -> Result<SetCondition, MalformedRmw> {
-        [SetCondition::Always, SetCondition::Nx, SetCondition::Xx]
-            .get(usize::from(self.u8()?))
-            .copied()
-            .ok_or(MalformedRmw)
-    }
-
-    fn expire_condition(&mut self) -> Result<ExpireCondition, MalformedRmw> {
-        [
-            ExpireCondition::Always,
-            ExpireCondition::Nx,
-            ExpireCondition::Xx,
-            ExpireCondition::Gt,
-            ExpireCondition::Lt,
-            ExpireCondition::XxLt,
-        ]
-        .get(usize::from(self.u8()?))
-        .copied()
-        .ok_or(MalformedRmw)
-    }
-
-    fn context(&mut self) -> Result<&'a [u8], MalformedRmw> {
-        let length = usize::try_from(u32::from_le_bytes(self.array()?)).map_err(|_| MalformedRmw)?;
-        let (context, remaining) = self.0.split_at_checked(length).ok_or(MalformedRmw)?;
-        self.0 = remaining;
-        validate_context(context)
-    }
-
-    fn take_remaining(&mut self) -> &'a [u8] {
-        std::mem::take(&mut self.0)
-    }
-
-    fn expect_end(&self) -> Result<(), MalformedRmw> {
-        if self.0.is_empty() { Ok(()) } else { Err(MalformedRmw) }
+fn read_expiry(reader: &mut Reader<'_>) -> Result<ExpiryChange, Malformed> {
+    match reader.u8()? {
+        0 => Ok(ExpiryChange::Keep),
+        1 => Ok(ExpiryChange::Clear),
+        2 => Ok(ExpiryChange::At(UnixMillis(reader.u64()?))),
+        _ => Err(Malformed),
     }
 }

@@ -1,10 +1,12 @@
 //! `ZADD` and `ZINCRBY`.
 
+use gyre_protocol::Reply;
+
 use super::KIND;
 use crate::args::{is_keyword, parse_double};
 use crate::collection::NameArgs;
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 
@@ -45,20 +47,16 @@ pub(crate) struct ZaddOptions {
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: returns the number of members added. With `CH`,
 /// the number also includes updated members. With `INCR`, the reply is the new score instead.
-fn zadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn zadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     parse_and_add(key, args, ZaddOptions::default())
 }
 
 /// `ZINCRBY key increment member`: returns the new score.
-fn zincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn zincrby(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     parse_and_add(key, args, ZaddOptions { incr: true, ..ZaddOptions::default() })
 }
 
-fn parse_and_add(
-    key: &mut KeyView,
-    mut args: &[&[u8]],
-    mut options: ZaddOptions,
-) -> Result<CommandReply, CollectionError> {
+fn parse_and_add(key: &mut KeyView, mut args: &[&[u8]], mut options: ZaddOptions) -> CommandResult {
     while let Some((arg, remaining_args)) = args.split_first() {
         match arg {
             _ if is_keyword(arg, "NX") => options.nx = true,
@@ -74,20 +72,18 @@ fn parse_and_add(
     let ZaddOptions { nx, xx, gt, lt, incr, .. } = options;
     let (pairs, remaining_args) = args.as_chunks::<2>();
     if pairs.is_empty() || !remaining_args.is_empty() {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     }
     if nx && xx {
-        return Err(CollectionError::text("ERR XX and NX options at the same time are not compatible"));
+        return Err(CommandError::text("ERR XX and NX options at the same time are not compatible"));
     }
     if nx && (gt || lt) || gt && lt {
-        return Err(CollectionError::text(
-            "ERR GT, LT, and/or NX options at the same time are not compatible",
-        ));
+        return Err(CommandError::text("ERR GT, LT, and/or NX options at the same time are not compatible"));
     }
     if incr && pairs.len() > 1 {
-        return Err(CollectionError::text("ERR INCR option supports a single increment-element pair"));
+        return Err(CommandError::text("ERR INCR option supports a single increment-element pair"));
     }
-    let members: Result<Vec<(f64, &[u8])>, CollectionError> =
+    let members: Result<Vec<(f64, &[u8])>, CommandError> =
         pairs.iter().map(|&[score, name]| Ok((parse_double(score)?, name))).collect();
     add_members(key, &members?, options)
 }
@@ -98,10 +94,10 @@ pub(crate) fn add_members(
     key: &mut KeyView,
     members: &[(f64, &[u8])],
     options: ZaddOptions,
-) -> Result<CommandReply, CollectionError> {
+) -> CommandResult {
     key.check_kind(KIND)?;
     let ZaddOptions { nx, xx, gt, lt, ch, incr } = options;
-    let (mut added_count, mut updated_count, mut incr_reply) = (0, 0, CommandReply::Nil);
+    let (mut added_count, mut updated_count, mut incr_reply) = (0, 0, Reply::Null);
     for &(score, name) in members {
         let old_score = key.score(name);
         if nx && old_score.is_some() {
@@ -109,7 +105,7 @@ pub(crate) fn add_members(
         }
         let score = if incr { old_score.unwrap_or(0.0) + score } else { score };
         if score.is_nan() {
-            return Err(CollectionError::text("ERR resulting score is not a number (NaN)"));
+            return Err(CommandError::text("ERR resulting score is not a number (NaN)"));
         }
         let is_skipped =
             old_score.map_or(xx, |old_score| gt && score <= old_score || lt && score >= old_score);
@@ -120,11 +116,11 @@ pub(crate) fn add_members(
             key.set_score(name, score);
             *(if old_score.is_none() { &mut added_count } else { &mut updated_count }) += 1;
         }
-        incr_reply = CommandReply::Double(score);
+        incr_reply = Reply::Double(score);
     }
     Ok(if incr {
         incr_reply
     } else {
-        CommandReply::Integer(if ch { added_count + updated_count } else { added_count })
+        Reply::Integer(if ch { added_count + updated_count } else { added_count })
     })
 }

@@ -1,16 +1,17 @@
 //! Union, intersection and difference of sorted sets. A source key may also hold a plain (unsorted) set,
 //! which is treated as a sorted set in which every score is 1. This module also implements `ZRANGESTORE`.
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind, encode_score};
 
 use super::range::{RangeForm, select_range};
 use super::{KIND, NameAndScore, members_reply, name_and_score};
 use crate::algebra::{SourceKey, diff, intersect, parse_limit};
 use crate::args::{is_keyword, parse_double, parse_i64};
+use crate::error::CommandError;
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::destination_and_one_source;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{counted_keys, key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::{KeyPositions, MultiKeyResult, score};
@@ -89,16 +90,16 @@ fn key_positions(
     args: &[&[u8]],
     command_name: &str,
     destination: Option<usize>,
-) -> Result<KeyPositions, CollectionError> {
+) -> Result<KeyPositions, CommandError> {
     let first_source_index = destination.map_or(1, |at| at + 2);
-    let numkeys = parse_i64(args.get(first_source_index - 1).ok_or(CollectionError::SYNTAX)?)?;
+    let numkeys = parse_i64(args.get(first_source_index - 1).ok_or(CommandError::SYNTAX)?)?;
     if numkeys < 1 {
-        return Err(CollectionError::Text(
+        return Err(CommandError::Text(
             format!("ERR at least 1 input key is needed for '{command_name}' command").into(),
         ));
     }
     let end = usize::try_from(numkeys).ok().and_then(|numkeys| first_source_index.checked_add(numkeys));
-    let end = end.filter(|end| *end <= args.len()).ok_or(CollectionError::SYNTAX)?;
+    let end = end.filter(|end| *end <= args.len()).ok_or(CommandError::SYNTAX)?;
     Ok(KeyPositions { destination, sources: first_source_index..end })
 }
 
@@ -107,7 +108,7 @@ fn combine_and_reply(
     keys: &[KeyView],
     args: &[&[u8]],
     operation: Operation,
-) -> Result<MultiKeyResult, CollectionError> {
+) -> Result<MultiKeyResult, CommandError> {
     let options = args.get(1 + keys.len()..).unwrap_or_default();
     let (mut members, with_scores) = combine(keys, options, operation, true)?;
     members.sort_by_key(|(name, score)| (encode_score(*score), *name));
@@ -120,22 +121,22 @@ fn combine_and_store(
     keys: &[KeyView],
     args: &[&[u8]],
     operation: Operation,
-) -> Result<MultiKeyResult, CollectionError> {
+) -> Result<MultiKeyResult, CommandError> {
     let options = args.get(2 + keys.len()..).unwrap_or_default();
     Ok(store_as_sorted_set(combine(keys, options, operation, false)?.0.into_iter()))
 }
 
 /// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
-fn zintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn zintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     let sources = to_sources(keys)?;
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(MultiKeyResult::reply_only(CommandReply::count(intersect(&sources).take(limit).count())))
+    Ok(MultiKeyResult::reply_only(Reply::count(intersect(&sources).take(limit).count())))
 }
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: returns the size
 /// of the result.
-fn zrangestore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CollectionError::SYNTAX) };
+fn zrangestore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
+    let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CommandError::SYNTAX) };
     let (members, _) = select_range(source, range, RangeForm::ZRANGESTORE)?;
     Ok(store_as_sorted_set(members.into_iter().map(name_and_score)))
 }
@@ -150,7 +151,7 @@ pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = NameAndScore
 }
 
 /// Interprets each of `keys` as a sorted set or a set. Fails if a key holds another type.
-fn to_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CollectionError> {
+fn to_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CommandError> {
     keys.iter().map(|key| SourceKey::new(key, &[KIND, ElementKind::Set])).collect()
 }
 
@@ -162,7 +163,7 @@ fn combine<'a>(
     mut options: &[&[u8]],
     operation: Operation,
     allows_withscores: bool,
-) -> Result<(Vec<NameAndScore<'a>>, bool), CollectionError> {
+) -> Result<(Vec<NameAndScore<'a>>, bool), CommandError> {
     let sources = to_sources(keys)?;
     let (mut weights, mut aggregate, mut with_scores): (_, Aggregate, _) =
         (vec![1.0; keys.len()], sum, false);
@@ -172,7 +173,7 @@ fn combine<'a>(
             _ if allows_weights && remaining_args.len() >= keys.len() && is_keyword(option, "weights") => {
                 let (args, remaining_args) = remaining_args.split_at(keys.len());
                 let parsed: Result<_, _> = args.iter().map(|arg| parse_double(arg)).collect();
-                weights = parsed.map_err(|_| CollectionError::text("ERR weight value is not a float"))?;
+                weights = parsed.map_err(|_| CommandError::text("ERR weight value is not a float"))?;
                 remaining_args
             }
             [name, remaining_args @ ..] if allows_weights && is_keyword(option, "aggregate") => {
@@ -180,7 +181,7 @@ fn combine<'a>(
                     _ if is_keyword(name, "sum") => sum,
                     _ if is_keyword(name, "min") => |one, other| if other < one { other } else { one },
                     _ if is_keyword(name, "max") => |one, other| if other > one { other } else { one },
-                    _ => return Err(CollectionError::SYNTAX),
+                    _ => return Err(CommandError::SYNTAX),
                 };
                 remaining_args
             }
@@ -188,7 +189,7 @@ fn combine<'a>(
                 with_scores = true;
                 remaining_args
             }
-            _ => return Err(CollectionError::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     let mut weighted: Vec<WeightedSource> = sources

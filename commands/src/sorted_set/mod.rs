@@ -5,12 +5,13 @@ pub(crate) mod algebra;
 pub(crate) mod pop;
 pub(crate) mod range;
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
 
 use crate::args::is_keyword;
 use crate::collection::NameArgs;
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -53,15 +54,11 @@ pub(crate) const KIND: ElementKind = ElementKind::SortedSet;
 pub(crate) type NameAndScore<'a> = (&'a [u8], f64);
 
 /// A reply that lists members, optionally with their scores.
-fn members_reply<'a>(members: impl Iterator<Item = NameAndScore<'a>>, with_scores: bool) -> CommandReply {
+fn members_reply<'a>(members: impl Iterator<Item = NameAndScore<'a>>, with_scores: bool) -> Reply {
     if with_scores {
-        CommandReply::Pairs(
-            members
-                .flat_map(|(name, score)| [CommandReply::bytes(name), CommandReply::Double(score)])
-                .collect(),
-        )
+        Reply::Pairs(members.map(|(name, score)| (Reply::bulk(name), Reply::Double(score))).collect())
     } else {
-        CommandReply::Array(members.map(|(name, _)| CommandReply::bytes(name)).collect())
+        Reply::Array(members.map(|(name, _)| Reply::bulk(name)).collect())
     }
 }
 
@@ -70,50 +67,49 @@ pub(crate) fn name_and_score(member: &Element) -> NameAndScore<'_> {
 }
 
 /// `ZREM key member …`: returns the number of members removed.
-fn zrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn zrem(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(args.iter().filter(|name| key.remove(KIND, name)).count()))
+    Ok(Reply::count(args.iter().filter(|name| key.remove(KIND, name)).count()))
 }
 
 /// `ZSCORE key member`.
-fn zscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn zscore(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(args.first().and_then(|name| key.score(name)).map_or(CommandReply::Nil, CommandReply::Double))
+    Ok(args.first().and_then(|name| key.score(name)).map_or(Reply::Null, Reply::Double))
 }
 
 /// `ZMSCORE key member …`.
-fn zmscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn zmscore(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    let score = |name: &&[u8]| key.score(name).map_or(CommandReply::Nil, CommandReply::Double);
-    Ok(CommandReply::Array(args.iter().map(score).collect()))
+    let score = |name: &&[u8]| key.score(name).map_or(Reply::Null, Reply::Double);
+    Ok(Reply::Array(args.iter().map(score).collect()))
 }
 
 /// `ZCARD key`.
-fn zcard(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn zcard(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(key.len(KIND)))
+    Ok(Reply::count(key.len(KIND)))
 }
 
 /// `ZRANK key member [WITHSCORE]`, or `ZREVRANK` if `is_reversed` is true: returns the number of members that
 /// precede `member`. `ZRANK` orders the members by ascending score, and `ZREVRANK` by descending score.
-fn rank(key: &KeyView, args: &[&[u8]], is_reversed: bool) -> Result<CommandReply, CollectionError> {
+fn rank(key: &KeyView, args: &[&[u8]], is_reversed: bool) -> CommandResult {
     let (&name, with_score) = match args {
         [name] => (name, false),
         [name, option] if is_keyword(option, "WITHSCORE") => (name, true),
-        [_, _] | [] => return Err(CollectionError::SYNTAX),
+        [_, _] | [] => return Err(CommandError::SYNTAX),
         _ if is_reversed => {
-            return Err(CollectionError::text("ERR wrong number of arguments for 'zrevrank' command"));
+            return Err(CommandError::text("ERR wrong number of arguments for 'zrevrank' command"));
         }
-        _ => return Err(CollectionError::text("ERR wrong number of arguments for 'zrank' command")),
+        _ => return Err(CommandError::text("ERR wrong number of arguments for 'zrank' command")),
     };
     key.check_kind(KIND)?;
     let Some(score) = key.score(name) else {
-        return Ok(if with_score { CommandReply::NilArray } else { CommandReply::Nil });
+        return Ok(if with_score { Reply::NullArray } else { Reply::Null });
     };
     let preceding_count = key.score_rank(|other_score, other_name| (other_score, other_name) < (score, name));
-    let rank =
-        CommandReply::count(if is_reversed { key.len(KIND) - preceding_count - 1 } else { preceding_count });
-    Ok(if with_score { CommandReply::Array(vec![rank, CommandReply::Double(score)]) } else { rank })
+    let rank = Reply::count(if is_reversed { key.len(KIND) - preceding_count - 1 } else { preceding_count });
+    Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score)]) } else { rank })
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! The commands that pop or randomly sample members of a sorted set: `ZPOPMIN`, `ZPOPMAX` and `ZRANDMEMBER`.
 
+use gyre_protocol::Reply;
+
 use super::{KIND, members_reply, name_and_score};
 use crate::args;
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::{End, KeyView};
 use crate::random::sample_reply;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -30,22 +32,22 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 
 /// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores. If `is_zpopmax` is true,
 /// the command is `ZPOPMAX`, which takes the members with the highest scores instead.
-fn pop(key: &mut KeyView, args: &[&[u8]], is_zpopmax: bool) -> Result<CommandReply, CollectionError> {
+fn pop(key: &mut KeyView, args: &[&[u8]], is_zpopmax: bool) -> CommandResult {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
-        _ => return Err(CollectionError::SYNTAX),
+        _ => return Err(CommandError::SYNTAX),
     };
     key.check_kind(KIND)?;
     let popped = key.pop(KIND, if is_zpopmax { End::Right } else { End::Left }, count.unwrap_or(1));
     Ok(match (members_reply(popped.iter().map(name_and_score), true), count) {
         // Without a count, the member and its score form a flat array.
-        (CommandReply::Pairs(pair), None) => CommandReply::Array(pair),
+        (Reply::Pairs(pair), None) => Reply::Array(pair.into_iter().flat_map(<[Reply; 2]>::from).collect()),
         (pairs, _) => pairs,
     })
 }
 
 /// `ZRANDMEMBER key [count [WITHSCORES]]`.
-fn zrandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    sample_reply(key, KIND, args, "withscores", |member| CommandReply::Double(member.score()))
+fn zrandmember(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    sample_reply(key, KIND, args, "withscores", |member| Reply::Double(member.score()))
 }

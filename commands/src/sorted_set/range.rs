@@ -3,12 +3,13 @@
 
 use std::ops::Range;
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId};
 
 use super::{KIND, members_reply, name_and_score};
 use crate::args::{self, is_keyword, parse_i64, parse_score_bound};
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -155,9 +156,9 @@ enum Bounds<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    fn parse(by: RangeBy, start: &'a [u8], stop: &'a [u8]) -> Result<Bounds<'a>, CollectionError> {
+    fn parse(by: RangeBy, start: &'a [u8], stop: &'a [u8]) -> Result<Bounds<'a>, CommandError> {
         let boundaries = |parse_boundary: fn(&'a [u8], bool) -> Option<Boundary<'a>>, message| {
-            parse_boundary(start, false).zip(parse_boundary(stop, true)).ok_or(CollectionError::text(message))
+            parse_boundary(start, false).zip(parse_boundary(stop, true)).ok_or(CommandError::text(message))
         };
         let (start, stop) = match by {
             RangeBy::Rank => return Ok(Bounds::Ranks(parse_i64(start)?, parse_i64(stop)?)),
@@ -211,10 +212,10 @@ pub(super) fn select_range<'a>(
     key: &'a KeyView,
     args: &[&[u8]],
     form: RangeForm,
-) -> Result<(Vec<&'a Element>, bool), CollectionError> {
+) -> Result<(Vec<&'a Element>, bool), CommandError> {
     let RangeForm { mut by, mut is_reversed, allows_withscores } = form;
     let (mut with_scores, mut offset, mut count) = (false, 0, -1);
-    let &[start, stop, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let &[start, stop, ref options @ ..] = args else { return Err(CommandError::SYNTAX) };
     let mut unparsed_args = options;
     while let Some((option, following_args)) = unparsed_args.split_first() {
         unparsed_args = following_args;
@@ -226,17 +227,17 @@ pub(super) fn select_range<'a>(
             _ if is_reversed.is_none() && is_keyword(option, "REV") => is_reversed = Some(true),
             _ if by.is_none() && is_keyword(option, "BYLEX") => by = Some(RangeBy::Lex),
             _ if by.is_none() && is_keyword(option, "BYSCORE") => by = Some(RangeBy::Score),
-            _ => return Err(CollectionError::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     let (by, is_reversed) = (by.unwrap_or(RangeBy::Rank), is_reversed.unwrap_or(false));
     if count != -1 && by == RangeBy::Rank {
         let text = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX";
-        return Err(CollectionError::text(text));
+        return Err(CommandError::text(text));
     }
     if with_scores && by == RangeBy::Lex {
         let text = "ERR syntax error, WITHSCORES not supported in combination with BYLEX";
-        return Err(CollectionError::text(text));
+        return Err(CommandError::text(text));
     }
     // In a reversed range by score or by name, the client gives the upper bound first.
     let is_swapped = is_reversed && by != RangeBy::Rank;
@@ -259,33 +260,33 @@ pub(super) fn select_range<'a>(
 }
 
 /// `ZRANGE`, and the older commands that it replaces, such as `ZREVRANGE` and `ZRANGEBYSCORE`.
-fn zrange(key: &KeyView, args: &[&[u8]], form: RangeForm) -> Result<CommandReply, CollectionError> {
+fn zrange(key: &KeyView, args: &[&[u8]], form: RangeForm) -> CommandResult {
     let (members, with_scores) = select_range(key, args, form)?;
     Ok(members_reply(members.into_iter().map(name_and_score), with_scores))
 }
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`. Returns the number of members
 /// removed.
-fn remove(key: &mut KeyView, args: &[&[u8]], by: RangeBy) -> Result<CommandReply, CollectionError> {
+fn remove(key: &mut KeyView, args: &[&[u8]], by: RangeBy) -> CommandResult {
     let ranks = ranks(key, args, by)?;
     let ids: Vec<ElementId> =
         key.members_from_rank(ranks.start).take(ranks.len()).map(|member| member.id).collect();
-    Ok(CommandReply::count(ids.into_iter().filter(|id| key.remove_by_id(*id)).count()))
+    Ok(Reply::count(ids.into_iter().filter(|id| key.remove_by_id(*id)).count()))
 }
 
 /// `ZCOUNT key min max`.
-fn zcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    Ok(CommandReply::count(ranks(key, args, RangeBy::Score)?.len()))
+fn zcount(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    Ok(Reply::count(ranks(key, args, RangeBy::Score)?.len()))
 }
 
 /// `ZLEXCOUNT key min max`.
-fn zlexcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    Ok(CommandReply::count(ranks(key, args, RangeBy::Lex)?.len()))
+fn zlexcount(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    Ok(Reply::count(ranks(key, args, RangeBy::Lex)?.len()))
 }
 
 /// Parses the arguments `start stop`, and returns the ranks of the members in that range.
-fn ranks(key: &KeyView, args: &[&[u8]], by: RangeBy) -> Result<Range<usize>, CollectionError> {
-    let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
+fn ranks(key: &KeyView, args: &[&[u8]], by: RangeBy) -> Result<Range<usize>, CommandError> {
+    let &[start, stop] = args else { return Err(CommandError::SYNTAX) };
     let bounds = Bounds::parse(by, start, stop)?;
     key.check_kind(KIND)?;
     Ok(bounds.ranks(key, false))

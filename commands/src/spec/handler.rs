@@ -11,7 +11,6 @@ use crate::error::{CommandError, CommandResult};
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::{Combiner, KeyPositions, MultiKeyHandler, SourceScan};
 use crate::operation::{Rmw, RmwReply};
-use crate::reply::CollectionError;
 
 /// How a command is run, after its arity has been checked.
 #[derive(Clone, Copy)]
@@ -42,7 +41,7 @@ pub enum Handler {
 impl Handler {
     /// A `Combine` handler that iterates over all of its source collections.
     pub(crate) const fn combine(
-        key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CollectionError>,
+        key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CommandError>,
         run: MultiKeyHandler,
     ) -> Handler {
         Handler::join(SourceScan::All, key_positions, run)
@@ -52,7 +51,7 @@ impl Handler {
     /// looks up members in the others.
     pub(crate) const fn join(
         scan: SourceScan,
-        key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CollectionError>,
+        key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CommandError>,
         run: MultiKeyHandler,
     ) -> Handler {
         Handler::Combine(Combiner { key_positions, run, scan })

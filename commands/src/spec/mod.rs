@@ -79,7 +79,8 @@ pub struct CommandSpec {
 }
 
 /// The section of the documentation that a command belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::AsRefStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Group {
     Bitmap,
     Cluster,
@@ -90,6 +91,7 @@ pub(crate) enum Group {
     Hash,
     Hyperloglog,
     List,
+    #[strum(serialize = "pubsub")]
     PubSub,
     Scripting,
     Server,
@@ -240,30 +242,5 @@ impl CommandSpec {
     /// The indexes of the arguments that are keys, each with its key flags.
     pub fn keys<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, KeyFlags)> + use<'a> {
         self.keys.iter().flat_map(move |spec| spec.indexes(args).map(move |index| (index, spec.flags)))
-    }
-}
-
-impl Group {
-    /// The group's name in the reply of `COMMAND DOCS`.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Bitmap => "bitmap",
-            Self::Cluster => "cluster",
-            Self::Connection => "connection",
-            Self::Generic => "generic",
-            Self::Geo => "geo",
-            Self::Gyre => "gyre",
-            Self::Hash => "hash",
-            Self::Hyperloglog => "hyperloglog",
-            Self::List => "list",
-            Self::PubSub => "pubsub",
-            Self::Scripting => "scripting",
-            Self::Server => "server",
-            Self::Set => "set",
-            Self::SortedSet => "sorted-set",
-            Self::Stream => "stream",
-            Self::String => "string",
-            Self::Transactions => "transactions",
-        }
     }
 }

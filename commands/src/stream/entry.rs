@@ -7,10 +7,11 @@
 //! as a single byte. The rank is stored because a consumer group tracks its progress separately for each rank
 //! ([`super::state::Group::cursors`]).
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind, varint};
 
 use super::id::Id;
-use crate::{CommandReply, KeyView};
+use crate::KeyView;
 
 /// The ID of the element that stores the entry `id`.
 pub(super) fn element_id(id: Id) -> ElementId {
@@ -49,13 +50,13 @@ pub(super) fn fields_and_values(entry: &Element) -> impl Iterator<Item = &[u8]> 
 }
 
 /// The entry's fields and values, as a reply.
-pub(super) fn fields_reply(entry: &Element) -> CommandReply {
-    CommandReply::Array(fields_and_values(entry).map(CommandReply::bytes).collect())
+pub(super) fn fields_reply(entry: &Element) -> Reply {
+    Reply::Array(fields_and_values(entry).map(Reply::bulk).collect())
 }
 
 /// The entry's ID with its fields and values, as a reply.
-pub(super) fn to_reply(entry: &Element) -> CommandReply {
-    CommandReply::Array(vec![CommandReply::Bytes(id_of(entry).text()), fields_reply(entry)])
+pub(super) fn to_reply(entry: &Element) -> Reply {
+    Reply::Array(vec![Reply::Bulk(id_of(entry).text()), fields_reply(entry)])
 }
 
 /// The number of entries whose IDs are lower than `id`.

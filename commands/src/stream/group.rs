@@ -1,13 +1,15 @@
 //! The `XGROUP` subcommands, which manage a stream's consumer groups. In each handler, `args` begins with the
 //! key's name.
 
+use gyre_protocol::Reply;
+
 use super::display_name;
 use super::id::Id;
 use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use crate::args::{is_keyword, parse_i64};
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::limits::check_group_or_consumer_name;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::keys;
 use crate::spec::{self, CommandSpec, Handler};
 
@@ -47,7 +49,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec::Group::Stream.help("xgroup|help").since("5.0.0"),
 ];
 
-const KEY_REQUIRED: CollectionError = CollectionError::text(
+const KEY_REQUIRED: CommandError = CommandError::text(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an \
      empty stream automatically.",
 );
@@ -62,7 +64,7 @@ struct Options {
 }
 
 impl Options {
-    fn parse(args: &[&[u8]], is_create: bool) -> Result<Options, CollectionError> {
+    fn parse(args: &[&[u8]], is_create: bool) -> Result<Options, CommandError> {
         let (mut options, mut rest) = (Options::default(), args);
         loop {
             rest = match rest {
@@ -74,22 +76,20 @@ impl Options {
                 [name, count, rest @ ..] if is_keyword(name, "entriesread") => {
                     let count = parse_i64(count)?;
                     if count < -1 {
-                        return Err(CollectionError::text(
-                            "ERR value for ENTRIESREAD must be positive or -1",
-                        ));
+                        return Err(CommandError::text("ERR value for ENTRIESREAD must be positive or -1"));
                     }
                     options.entries_read = u64::try_from(count).ok();
                     rest
                 }
-                _ => return Err(CollectionError::InvalidOptions),
+                _ => return Err(CommandError::InvalidOptions),
             };
         }
     }
 }
 
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`.
-fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let [_, name, start, options @ ..] = args else { return Err(CollectionError::InvalidOptions) };
+fn create(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let [_, name, start, options @ ..] = args else { return Err(CommandError::InvalidOptions) };
     check_group_or_consumer_name(name)?;
     let (option_arg_count, options) = (options.len(), Options::parse(options, true)?);
     let stream_exists = stream_exists(key)?;
@@ -98,11 +98,11 @@ fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
     }
     // Repeated options can exceed the maximum argument count. Like Redis, check that only after the key.
     if option_arg_count > 3 {
-        return Err(CollectionError::InvalidOptions);
+        return Err(CommandError::InvalidOptions);
     }
     let start = if *start == b"$" { StreamHeader::aggregate(key).last_id } else { Id::parse(start, 0)? };
     if Group::find(key, name).is_some() {
-        return Err(CollectionError::text("BUSYGROUP Consumer Group name already exists"));
+        return Err(CommandError::text("BUSYGROUP Consumer Group name already exists"));
     }
     if !stream_exists {
         // Create an empty stream by storing its metadata (a `StreamHeader`) with default values.
@@ -115,29 +115,29 @@ fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
     group.set_start(key, start);
     group.entries_read = options.entries_read;
     group.write(key);
-    Ok(CommandReply::Ok)
+    Ok(Reply::Ok)
 }
 
 /// `XGROUP SETID key group id|$ [ENTRIESREAD count]`.
-fn set_id(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let [key_name, group, start, options @ ..] = args else { return Err(CollectionError::InvalidOptions) };
+fn set_id(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let [key_name, group, start, options @ ..] = args else { return Err(CommandError::InvalidOptions) };
     let (option_arg_count, options) = (options.len(), Options::parse(options, false)?);
     let mut group = find(key, key_name, group)?;
     // Reject a repeated option. Like Redis, do so only after the group has been found.
     if option_arg_count > 2 {
-        return Err(CollectionError::InvalidOptions);
+        return Err(CommandError::InvalidOptions);
     }
     let start =
         if *start == b"$" { StreamHeader::aggregate(key).last_id } else { Id::parse_bound(start, 0)? };
     group.set_start(key, start);
     group.entries_read = options.entries_read;
     group.write(key);
-    Ok(CommandReply::Ok)
+    Ok(Reply::Ok)
 }
 
 /// `XGROUP DESTROY key group`: returns whether the group existed.
-fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[_, group] = args else { return Err(CollectionError::InvalidOptions) };
+fn destroy(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[_, group] = args else { return Err(CommandError::InvalidOptions) };
     if !stream_exists(key)? {
         return Err(KEY_REQUIRED);
     }
@@ -145,12 +145,12 @@ fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collection
     if let Some(group) = &group {
         group.remove(key);
     }
-    Ok(CommandReply::flag(group.is_some()))
+    Ok(Reply::flag(group.is_some()))
 }
 
 /// `XGROUP CREATECONSUMER key group consumer`: returns whether the consumer was created.
-fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[key_name, group, consumer] = args else { return Err(CollectionError::InvalidOptions) };
+fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[key_name, group, consumer] = args else { return Err(CommandError::InvalidOptions) };
     let group = find(key, key_name, group)?;
     check_group_or_consumer_name(consumer)?;
     let is_new = group.consumer(key, consumer).is_none();
@@ -158,16 +158,16 @@ fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Co
         let consumer = Consumer { name: consumer.to_vec(), seen_ms: key.now().0, active_ms: None };
         group.write_consumer(key, &consumer);
     }
-    Ok(CommandReply::flag(is_new))
+    Ok(Reply::flag(is_new))
 }
 
 /// `XGROUP DELCONSUMER key group consumer`: deletes the consumer and its pending entries, and returns the
 /// number of those entries.
-fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[key_name, group, consumer] = args else { return Err(CollectionError::InvalidOptions) };
+fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[key_name, group, consumer] = args else { return Err(CommandError::InvalidOptions) };
     let group = find(key, key_name, group)?;
     if group.consumer(key, consumer).is_none() {
-        return Ok(CommandReply::Integer(0));
+        return Ok(Reply::Integer(0));
     }
     let consumer_pending = group.all_pending(key, Id::ZERO).filter(|pending| pending.consumer == consumer);
     let consumer_pending: Vec<Id> = consumer_pending.map(|pending| pending.id).collect();
@@ -175,19 +175,19 @@ fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Co
         group.acknowledge(key, *id);
     }
     group.remove_consumer(key, consumer);
-    Ok(CommandReply::count(consumer_pending.len()))
+    Ok(Reply::count(consumer_pending.len()))
 }
 
 /// Looks up a group. Fails if the stream or the group does not exist.
-fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CommandError> {
     if !stream_exists(key)? {
         return Err(KEY_REQUIRED);
     }
     Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))
 }
 
-pub(super) fn no_group_error(key_name: &[u8], group: &[u8]) -> CollectionError {
-    CollectionError::Text(
+pub(super) fn no_group_error(key_name: &[u8], group: &[u8]) -> CommandError {
+    CommandError::Text(
         format!(
             "NOGROUP No such consumer group '{}' for key name '{}'",
             display_name(group),

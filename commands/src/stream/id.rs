@@ -2,10 +2,10 @@
 
 use gyre_storage::{RANK_SHIFT, UnixMillis};
 
-use crate::CollectionError;
+use crate::error::CommandError;
 
-const INVALID_ID: CollectionError =
-    CollectionError::text("ERR Invalid stream ID specified as stream command argument");
+const INVALID_ID: CommandError =
+    CommandError::text("ERR Invalid stream ID specified as stream command argument");
 
 /// The ID of a stream entry. The upper 64 bits are the time and the lower 64 bits are the sequence number, so
 /// IDs are ordered by time first.
@@ -65,7 +65,7 @@ impl Id {
     }
 
     /// Parses `ms-sequence`, or `ms` alone, in which case the sequence number is `default_sequence`.
-    pub(super) fn parse(arg: &[u8], default_sequence: u64) -> Result<Id, CollectionError> {
+    pub(super) fn parse(arg: &[u8], default_sequence: u64) -> Result<Id, CommandError> {
         let (ms, sequence) = split_at_dash(arg);
         let sequence = sequence.map_or(Some(default_sequence), parse_number);
         parse_number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID_ID)
@@ -73,7 +73,7 @@ impl Id {
 
     /// Like [`Id::parse`], but also accepts `ms-*`, which specifies the time and lets the server choose the
     /// sequence number.
-    pub(super) fn parse_requested(arg: &[u8]) -> Result<RequestedId, CollectionError> {
+    pub(super) fn parse_requested(arg: &[u8]) -> Result<RequestedId, CommandError> {
         match split_at_dash(arg) {
             (ms, Some(b"*")) => parse_number(ms).map(RequestedId::AutoSequence).ok_or(INVALID_ID),
             _ => Id::parse(arg, 0).map(RequestedId::Explicit),
@@ -81,7 +81,7 @@ impl Id {
     }
 
     /// Like [`Id::parse`], but also accepts `-` and `+` for the lowest and the highest possible ID.
-    pub(super) fn parse_bound(arg: &[u8], default_sequence: u64) -> Result<Id, CollectionError> {
+    pub(super) fn parse_bound(arg: &[u8], default_sequence: u64) -> Result<Id, CommandError> {
         match arg {
             b"-" => Ok(Id::ZERO),
             b"+" => Ok(Id::MAX),
@@ -90,21 +90,21 @@ impl Id {
     }
 
     /// Parses the start of a range. A leading `(` makes it exclusive.
-    pub(super) fn parse_start(arg: &[u8]) -> Result<Id, CollectionError> {
+    pub(super) fn parse_start(arg: &[u8]) -> Result<Id, CommandError> {
         match strip_exclusive_prefix(arg) {
-            Some(arg) => Id::parse(arg, 0)?
-                .next()
-                .ok_or(CollectionError::text("ERR invalid start ID for the interval")),
+            Some(arg) => {
+                Id::parse(arg, 0)?.next().ok_or(CommandError::text("ERR invalid start ID for the interval"))
+            }
             None => Id::parse_bound(arg, 0),
         }
     }
 
     /// Parses the end of a range. A leading `(` makes it exclusive.
-    pub(super) fn parse_end(arg: &[u8]) -> Result<Id, CollectionError> {
+    pub(super) fn parse_end(arg: &[u8]) -> Result<Id, CommandError> {
         match strip_exclusive_prefix(arg) {
             Some(arg) => {
                 let previous_id = Id::parse(arg, u64::MAX)?.0.checked_sub(1).map(Id);
-                previous_id.ok_or(CollectionError::text("ERR invalid end ID for the interval"))
+                previous_id.ok_or(CommandError::text("ERR invalid end ID for the interval"))
             }
             None => Id::parse_bound(arg, u64::MAX),
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use gyre_protocol::Reply;
 use gyre_storage::ElementKind;
 
 use super::entry::{first_id, to_reply};
@@ -12,8 +13,8 @@ use super::pending_list::PendingEntry;
 use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use super::{NO_SUCH_KEY, trim};
 use crate::args::{is_keyword, parse_i64};
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::keys;
 use crate::spec::{self, CommandSpec, Handler};
 
@@ -98,7 +99,7 @@ impl StreamStats {
     }
 
     /// The group's `lag`: the number of entries that the group has not read yet, or nil if that is unknown.
-    fn lag(&self, group: &Group) -> CommandReply {
+    fn lag(&self, group: &Group) -> Reply {
         let entries_read = match group.entries_read {
             _ if self.header.entries_added == 0 => Some(0),
             Some(entries_read) if !self.has_deletions_from(group.last_delivered_id) => Some(entries_read),
@@ -107,24 +108,16 @@ impl StreamStats {
         let lag = entries_read.map(|entries_read| {
             i64::from_ne_bytes(self.header.entries_added.wrapping_sub(entries_read).to_ne_bytes())
         });
-        lag.map_or(CommandReply::Nil, CommandReply::Integer)
+        lag.map_or(Reply::Null, Reply::Integer)
     }
 }
 
-fn name_reply(name: &str) -> CommandReply {
-    CommandReply::bytes(name.as_bytes())
-}
-
-fn id_reply(id: Id) -> CommandReply {
-    CommandReply::Bytes(id.text())
-}
-
-fn map_reply<const N: usize>(pairs: [(&str, CommandReply); N]) -> CommandReply {
-    CommandReply::Map(pairs.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect())
+fn id_reply(id: Id) -> Reply {
+    Reply::Bulk(id.text())
 }
 
 /// `XINFO STREAM key [FULL [COUNT count]]`.
-fn stream(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn stream(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let options = args.get(1..).unwrap_or_default();
     if !stream_exists(key)? {
         return Err(NO_SUCH_KEY);
@@ -140,16 +133,16 @@ fn stream(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
                 Err(_) => FULL_COUNT_DEFAULT,
             })
         }
-        _ => return Err(CollectionError::InvalidOptions),
+        _ => return Err(CommandError::InvalidOptions),
     };
     let (stats, groups) = (StreamStats::of(key), Group::all(key));
     // Redis stores entries in blocks that a radix tree indexes. Gyre has no such tree, so it derives the two
     // `radix-tree-*` fields from the number of blocks that Redis would use.
     let block_count = trim::block_count(key);
     let mut fields = vec![
-        ("length", CommandReply::count(key.len(ElementKind::StreamEntry))),
-        ("radix-tree-keys", CommandReply::count(block_count)),
-        ("radix-tree-nodes", CommandReply::count(block_count + 1)),
+        ("length", Reply::count(key.len(ElementKind::StreamEntry))),
+        ("radix-tree-keys", Reply::count(block_count)),
+        ("radix-tree-nodes", Reply::count(block_count + 1)),
         ("last-generated-id", id_reply(stats.header.last_id)),
         ("max-deleted-entry-id", id_reply(stats.header.max_deleted_id)),
         ("entries-added", integer_reply(stats.header.entries_added)),
@@ -157,30 +150,30 @@ fn stream(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
     ];
     if let Some(count) = full_entries_max {
         let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
-        fields.push(("entries", CommandReply::Array(entries.collect())));
+        fields.push(("entries", Reply::Array(entries.collect())));
         let groups = groups.iter().map(|group| describe_group(key, group, &stats, count));
-        fields.push(("groups", CommandReply::Array(groups.collect())));
+        fields.push(("groups", Reply::Array(groups.collect())));
     } else {
         let entry_reply_at = |index: Option<usize>| {
             index
                 .and_then(|index| key.iter(ElementKind::StreamEntry, index).next())
-                .map_or(CommandReply::Nil, to_reply)
+                .map_or(Reply::Null, to_reply)
         };
-        fields.push(("groups", CommandReply::count(groups.len())));
+        fields.push(("groups", Reply::count(groups.len())));
         fields.push(("first-entry", entry_reply_at(Some(0))));
         fields.push(("last-entry", entry_reply_at(key.len(ElementKind::StreamEntry).checked_sub(1))));
     }
-    Ok(CommandReply::Map(fields.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect()))
+    Ok(Reply::map(fields))
 }
 
 /// Describes a group for `XINFO STREAM … FULL`, listing up to `count` of the group's pending entries, and up
 /// to `count` of each consumer's.
-fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> CommandReply {
+fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> Reply {
     let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
     let by_consumer = by_consumer(&pending);
     let group_entries = pending.iter().take(count).map(|pending| {
-        let consumer = CommandReply::bytes(&pending.consumer);
-        CommandReply::Array(vec![
+        let consumer = Reply::bulk(pending.consumer.as_slice());
+        Reply::Array(vec![
             id_reply(pending.id),
             consumer,
             integer_reply(pending.delivered_ms),
@@ -190,28 +183,28 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
     let consumers = group.consumers(key).into_iter().map(|consumer| {
         let consumer_pending = by_consumer.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
         let consumer_entries = consumer_pending.iter().take(count).map(|pending| {
-            CommandReply::Array(vec![
+            Reply::Array(vec![
                 id_reply(pending.id),
                 integer_reply(pending.delivered_ms),
                 integer_reply(pending.delivery_count),
             ])
         });
-        map_reply([
-            ("name", CommandReply::bytes(&consumer.name)),
+        Reply::map([
+            ("name", Reply::bulk(consumer.name.as_slice())),
             ("seen-time", integer_reply(consumer.seen_ms)),
-            ("active-time", consumer.active_ms.map_or(CommandReply::Integer(-1), integer_reply)),
-            ("pel-count", CommandReply::count(consumer_pending.len())),
-            ("pending", CommandReply::Array(consumer_entries.collect())),
+            ("active-time", consumer.active_ms.map_or(Reply::Integer(-1), integer_reply)),
+            ("pel-count", Reply::count(consumer_pending.len())),
+            ("pending", Reply::Array(consumer_entries.collect())),
         ])
     });
-    map_reply([
-        ("name", CommandReply::bytes(&group.name)),
+    Reply::map([
+        ("name", Reply::bulk(group.name.as_slice())),
         ("last-delivered-id", id_reply(group.last_delivered_id)),
-        ("entries-read", group.entries_read.map_or(CommandReply::Nil, integer_reply)),
+        ("entries-read", group.entries_read.map_or(Reply::Null, integer_reply)),
         ("lag", stats.lag(group)),
-        ("pel-count", CommandReply::count(pending.len())),
-        ("pending", CommandReply::Array(group_entries.collect())),
-        ("consumers", CommandReply::Array(consumers.collect())),
+        ("pel-count", Reply::count(pending.len())),
+        ("pending", Reply::Array(group_entries.collect())),
+        ("consumers", Reply::Array(consumers.collect())),
     ])
 }
 
@@ -223,27 +216,27 @@ fn by_consumer(pending: &[PendingEntry]) -> BTreeMap<&[u8], Vec<&PendingEntry>> 
 }
 
 /// `XINFO GROUPS key`.
-fn groups(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn groups(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     if !stream_exists(key)? {
         return Err(NO_SUCH_KEY);
     }
     let stats = StreamStats::of(key);
     let groups = Group::all(key).into_iter().map(|group| {
-        map_reply([
-            ("name", CommandReply::bytes(&group.name)),
-            ("consumers", CommandReply::count(group.consumers(key).len())),
-            ("pending", CommandReply::count(group.all_pending(key, Id::ZERO).count())),
+        Reply::map([
+            ("name", Reply::bulk(group.name.as_slice())),
+            ("consumers", Reply::count(group.consumers(key).len())),
+            ("pending", Reply::count(group.all_pending(key, Id::ZERO).count())),
             ("last-delivered-id", id_reply(group.last_delivered_id)),
-            ("entries-read", group.entries_read.map_or(CommandReply::Nil, integer_reply)),
+            ("entries-read", group.entries_read.map_or(Reply::Null, integer_reply)),
             ("lag", stats.lag(&group)),
         ])
     });
-    Ok(CommandReply::Array(groups.collect()))
+    Ok(Reply::Array(groups.collect()))
 }
 
 /// `XINFO CONSUMERS key group`.
-fn consumers(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[key_name, group] = args else { return Err(CollectionError::SYNTAX) };
+fn consumers(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[key_name, group] = args else { return Err(CommandError::SYNTAX) };
     if !stream_exists(key)? {
         return Err(NO_SUCH_KEY);
     }
@@ -251,15 +244,12 @@ fn consumers(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collecti
     let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
     let (by_consumer, now) = (by_consumer(&pending), key.now().0);
     let consumers = group.consumers(key).into_iter().map(|Consumer { name, seen_ms, active_ms }| {
-        map_reply([
-            ("name", CommandReply::bytes(&name)),
-            ("pending", CommandReply::count(by_consumer.get(&name[..]).map_or(0, Vec::len))),
+        Reply::map([
+            ("name", Reply::bulk(name.as_slice())),
+            ("pending", Reply::count(by_consumer.get(&name[..]).map_or(0, Vec::len))),
             ("idle", integer_reply(now.saturating_sub(seen_ms))),
-            (
-                "inactive",
-                active_ms.map_or(CommandReply::Integer(-1), |ms| integer_reply(now.saturating_sub(ms))),
-            ),
+            ("inactive", active_ms.map_or(Reply::Integer(-1), |ms| integer_reply(now.saturating_sub(ms)))),
         ])
     });
-    Ok(CommandReply::Array(consumers.collect()))
+    Ok(Reply::Array(consumers.collect()))
 }

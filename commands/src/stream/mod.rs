@@ -28,12 +28,13 @@ mod state;
 mod tests;
 mod trim;
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 
 use crate::args::parse_i64;
 use crate::collection::CollectionCommand;
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use id::{Id, RequestedId};
@@ -83,7 +84,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 
 /// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value …`: returns the ID of
 /// the new entry.
-fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let (mut trim, mut may_create, mut unparsed_args) = (trim::Options::default(), true, args);
     let requested_id = loop {
         match unparsed_args {
@@ -109,17 +110,17 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
         return Err(XADD_ARITY_ERROR);
     }
     if requested_id == RequestedId::Explicit(Id::ZERO) {
-        return Err(CollectionError::text("ERR The ID specified in XADD must be greater than 0-0"));
+        return Err(CommandError::text("ERR The ID specified in XADD must be greater than 0-0"));
     }
     if !stream_exists(key)? && !may_create {
-        return Ok(CommandReply::Nil);
+        return Ok(Reply::Null);
     }
     // Read the stream's header before the first write. Reading it requires iterating over the key's elements,
     // and once `key` has uncommitted changes, iterating requires an expensive copy of those elements.
     let (StreamHeader { last_id, entries_added, .. }, rank) =
         (StreamHeader::aggregate(key), key.primary_rank());
     if last_id == Id::MAX {
-        return Err(CollectionError::text(
+        return Err(CommandError::text(
             "ERR The stream has exhausted the last possible ID, unable to add more items",
         ));
     }
@@ -128,7 +129,7 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
         RequestedId::AutoSequence(ms) => Id::generate_in_ms(last_id, ms, rank),
         RequestedId::Explicit(id) => Some(id).filter(|id| *id > last_id),
     };
-    let id = id.ok_or(CollectionError::text(
+    let id = id.ok_or(CommandError::text(
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     ))?;
     let own_header =
@@ -144,38 +145,32 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
     if let Some(trim) = trim {
         trim.run(key, entries_added.wrapping_add(1));
     }
-    Ok(CommandReply::Bytes(id.text()))
+    Ok(Reply::Bulk(id.text()))
 }
 
-const XADD_ARITY_ERROR: CollectionError =
-    CollectionError::text("ERR wrong number of arguments for 'xadd' command");
+const XADD_ARITY_ERROR: CommandError = CommandError::text("ERR wrong number of arguments for 'xadd' command");
 
 /// `XLEN key`.
-fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn xlen(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     // This call only checks the key's type.
     key.check_kind(KIND)?;
-    Ok(CommandReply::count(key.len(ElementKind::StreamEntry)))
+    Ok(Reply::count(key.len(ElementKind::StreamEntry)))
 }
 
 /// `XRANGE key start end [COUNT count]`.
-fn xrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let [start, end, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+fn xrange(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let [start, end, options @ ..] = args else { return Err(CommandError::SYNTAX) };
     range(key, (start, end), options, false)
 }
 
 /// `XREVRANGE key end start [COUNT count]`.
-fn xrevrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let [end, start, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+fn xrevrange(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let [end, start, options @ ..] = args else { return Err(CommandError::SYNTAX) };
     range(key, (start, end), options, true)
 }
 
 /// Implements `XRANGE`, or `XREVRANGE` if `is_reversed` is true.
-fn range(
-    key: &KeyView,
-    (start, end): (&[u8], &[u8]),
-    options: &[&[u8]],
-    is_reversed: bool,
-) -> Result<CommandReply, CollectionError> {
+fn range(key: &KeyView, (start, end): (&[u8], &[u8]), options: &[&[u8]], is_reversed: bool) -> CommandResult {
     let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
     let mut limit = None;
     for option in options.chunks(2) {
@@ -183,30 +178,30 @@ fn range(
             [name, count] if name.eq_ignore_ascii_case(b"count") => {
                 limit = Some(usize::try_from(parse_i64(count)?).unwrap_or(0));
             }
-            _ => return Err(CollectionError::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     if !stream_exists(key)? {
-        return Ok(CommandReply::Array(Vec::new()));
+        return Ok(Reply::Array(Vec::new()));
     }
     if limit == Some(0) {
-        return Ok(CommandReply::NilArray);
+        return Ok(Reply::NullArray);
     }
     let (first_index, end_index) = (entry::count_before(key, start), entry::entry_count_up_to(key, end));
     let count = end_index.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
     let start_index = if is_reversed { end_index - count } else { first_index };
-    let mut entries: Vec<CommandReply> =
+    let mut entries: Vec<Reply> =
         key.iter(ElementKind::StreamEntry, start_index).take(count).map(entry::to_reply).collect();
     if is_reversed {
         entries.reverse();
     }
-    Ok(CommandReply::Array(entries))
+    Ok(Reply::Array(entries))
 }
 
 /// `XDEL key id …`: returns the number of entries deleted.
-fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn xdel(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     if !stream_exists(key)? {
-        return Ok(CommandReply::Integer(0));
+        return Ok(Reply::Integer(0));
     }
     let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
     let deleted_ids: Vec<Id> =
@@ -218,42 +213,42 @@ fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
     {
         StreamHeader::update(key, key.primary_rank(), |header| header.max_deleted_id = *greatest_id);
     }
-    Ok(CommandReply::count(deleted_ids.len()))
+    Ok(Reply::count(deleted_ids.len()))
 }
 
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: returns the number of entries removed.
-fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let (mut options, mut unparsed_args) = (trim::Options::default(), args);
     while !unparsed_args.is_empty() {
-        unparsed_args = options.parse_option(unparsed_args)?.ok_or(CollectionError::SYNTAX)?;
+        unparsed_args = options.parse_option(unparsed_args)?.ok_or(CommandError::SYNTAX)?;
     }
     let trim = options.finish(true)?;
     if !stream_exists(key)? {
-        return Ok(CommandReply::Integer(0));
+        return Ok(Reply::Integer(0));
     }
-    Ok(CommandReply::count(trim.map_or(0, |trim| trim.run(key, StreamHeader::aggregate(key).entries_added))))
+    Ok(Reply::count(trim.map_or(0, |trim| trim.run(key, StreamHeader::aggregate(key).entries_added))))
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
-fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let [id, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let [id, options @ ..] = args else { return Err(CommandError::SYNTAX) };
     let (id, mut entries_added, mut max_deleted_id) = (Id::parse(id, 0)?, None, Id::ZERO);
     for option in options.chunks(2) {
         match option {
             [name, count] if name.eq_ignore_ascii_case(b"entriesadded") => {
                 let count = u64::try_from(parse_i64(count)?);
                 entries_added =
-                    Some(count.map_err(|_| CollectionError::text("ERR entries_added must be positive"))?);
+                    Some(count.map_err(|_| CommandError::text("ERR entries_added must be positive"))?);
             }
             [name, arg] if name.eq_ignore_ascii_case(b"maxdeletedid") => {
                 max_deleted_id = Id::parse(arg, 0)?;
                 if id < max_deleted_id {
-                    return Err(CollectionError::text(
+                    return Err(CommandError::text(
                         "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
                     ));
                 }
             }
-            _ => return Err(CollectionError::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     if !stream_exists(key)? {
@@ -261,18 +256,18 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
     }
     let stream_header = StreamHeader::aggregate(key);
     if id < stream_header.max_deleted_id {
-        return Err(CollectionError::text(
+        return Err(CommandError::text(
             "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
         ));
     }
     let length = key.len(ElementKind::StreamEntry);
     if entry::last_id(key).is_some_and(|last_id| id < last_id) {
-        return Err(CollectionError::text(
+        return Err(CommandError::text(
             "ERR The ID specified in XSETID is smaller than the target stream top item",
         ));
     }
     if entries_added.is_some_and(|entries_added| length as u64 > entries_added) {
-        return Err(CollectionError::text(
+        return Err(CommandError::text(
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
@@ -304,10 +299,10 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
             }),
         };
     });
-    Ok(CommandReply::Ok)
+    Ok(Reply::Ok)
 }
 
-const NO_SUCH_KEY: CollectionError = CollectionError::text("ERR no such key");
+const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
 
 /// Formats a name for an error message. As in Redis, the name is truncated at its first zero byte.
 fn display_name(name: &[u8]) -> String {
@@ -317,9 +312,7 @@ fn display_name(name: &[u8]) -> String {
 /// An internal command that counts the consumers in all groups of a stream. The count shows whether
 /// `XREADGROUP` has created a consumer, which causes a keyspace event.
 pub(crate) const CONSUMER_COUNT: CollectionCommand =
-    CollectionCommand::internal("gyre.consumers", |key, _| {
-        Ok(CommandReply::count(state::consumer_count(key)))
-    });
+    CollectionCommand::internal("gyre.consumers", |key, _| Ok(Reply::count(state::consumer_count(key))));
 
 /// The number of stream entries among `elements`, which also include the stream's metadata.
 pub fn length(elements: &Elements) -> usize {

@@ -15,7 +15,6 @@ use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::gather::gather;
 use crate::keyspace::DynKeyspace;
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::first_half_after;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use crate::value::write;
@@ -47,20 +46,20 @@ pub(crate) const XREADGROUP_ONE_STREAM: CollectionCommand =
 /// Validates the ID argument for one stream of `XREAD`, and replies with the explicit ID that it stands for.
 pub(crate) const RESOLVE_START: CollectionCommand =
     CollectionCommand::internal("gyre.xstart", |key, args| {
-        let &[start] = args else { return Err(CollectionError::SYNTAX) };
-        Ok(CommandReply::Bytes(ReadStart::parse(key, start)?.text()))
+        let &[start] = args else { return Err(CommandError::SYNTAX) };
+        Ok(Reply::Bulk(ReadStart::parse(key, start)?.text()))
     });
 /// Validates one stream of `XREADGROUP` with [`check_group_read`], without delivering any entries.
 pub(crate) const CHECK_GROUP: CollectionCommand = CollectionCommand::internal("gyre.xcheck", |key, args| {
-    let &[name, group, start] = args else { return Err(CollectionError::SYNTAX) };
-    check_group_read(key, name, group, start).map(|()| CommandReply::Ok)
+    let &[name, group, start] = args else { return Err(CommandError::SYNTAX) };
+    check_group_read(key, name, group, start).map(|()| Reply::Ok)
 });
 /// Replies with the timestamp in the version of a stream's last entry, or with 0 if the key has no entries. A
 /// blocked client waits for this timestamp to change.
 pub const NEWEST_ENTRY: CollectionCommand = CollectionCommand::internal("gyre.xnewest", |key, _| {
     let index = key.len(ElementKind::StreamEntry).checked_sub(1);
     let entry = index.and_then(|index| key.iter(ElementKind::StreamEntry, index).next());
-    Ok(CommandReply::Integer(entry.map_or(0, |entry| entry.version.hlc.0.cast_signed())))
+    Ok(Reply::Integer(entry.map_or(0, |entry| entry.version.hlc.0.cast_signed())))
 });
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key … id …`.

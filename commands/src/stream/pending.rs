@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, parse_integer};
 
 use super::display_name;
@@ -11,11 +12,11 @@ use super::id::Id;
 use super::pending_list::PendingEntry;
 use super::state::{Consumer, Group, KIND};
 use crate::args::{is_keyword, parse_i64};
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::limits::{
     check_group_or_consumer_name, check_pending_name_bytes, check_repetitions, pending_entries_max,
 };
-use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{self, CommandSpec, Handler};
 
@@ -49,19 +50,19 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 const CANDIDATES_PER_ENTRY: usize = 10;
 
 /// `XACK key group id …`: returns how many of the given entries were pending.
-fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
+fn xack(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let [group, ids @ ..] = args else { return Err(CommandError::SYNTAX) };
     key.check_kind(KIND)?;
-    let Some(group) = Group::find(key, group) else { return Ok(CommandReply::Integer(0)) };
+    let Some(group) = Group::find(key, group) else { return Ok(Reply::Integer(0)) };
     let ids: Vec<Id> = ids.iter().map(|id| Id::parse(id, 0)).collect::<Result<_, _>>()?;
-    Ok(CommandReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
+    Ok(Reply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
 }
 
 /// Looks up the consumer group named `group`. `key_name` is used only in the error message.
-fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CommandError> {
     key.check_kind(KIND)?;
     Group::find(key, group).ok_or_else(|| {
-        CollectionError::Text(
+        CommandError::Text(
             format!(
                 "NOGROUP No such key '{}' or consumer group '{}'",
                 display_name(key_name),
@@ -73,10 +74,10 @@ fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, Collectio
 }
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. `args` begins with the key's name.
-fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn xpending(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let (key_name, group, range) = match args {
         [key_name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (key_name, group, range),
-        _ => return Err(CollectionError::SYNTAX),
+        _ => return Err(CommandError::SYNTAX),
     };
     if range.is_empty() {
         return Ok(summary(key, &find(key, key_name, group)?));
@@ -84,11 +85,11 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collectio
     let (min_idle_ms, range) = match range {
         [arg, min_idle_ms, range @ ..] if is_keyword(arg, "idle") => {
             let min_idle_ms = parse_i64(min_idle_ms)?;
-            (min_idle_ms, if range.len() < 3 { return Err(CollectionError::SYNTAX) } else { range })
+            (min_idle_ms, if range.len() < 3 { return Err(CommandError::SYNTAX) } else { range })
         }
         range => (0, range),
     };
-    let [start, end, count, consumer @ ..] = range else { return Err(CollectionError::SYNTAX) };
+    let [start, end, count, consumer @ ..] = range else { return Err(CommandError::SYNTAX) };
     let count = usize::try_from(parse_i64(count)?).unwrap_or(0);
     let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
     let group = find(key, key_name, group)?;
@@ -98,45 +99,41 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collectio
     };
     let pending_in_range = group.all_pending(key, start).take_while(|pending| pending.id <= end);
     let entries = pending_in_range.filter(matches_filter).take(count).map(|pending| {
-        CommandReply::Array(vec![
-            CommandReply::Bytes(pending.id.text()),
-            CommandReply::bytes(&pending.consumer),
+        Reply::Array(vec![
+            Reply::Bulk(pending.id.text()),
+            Reply::bulk(pending.consumer.as_slice()),
             integer_reply(pending.idle_ms(key)),
             integer_reply(pending.delivery_count),
         ])
     });
-    Ok(CommandReply::Array(entries.collect()))
+    Ok(Reply::Array(entries.collect()))
 }
 
 /// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number
 /// of pending entries of each consumer.
-fn summary(key: &KeyView, group: &Group) -> CommandReply {
+fn summary(key: &KeyView, group: &Group) -> Reply {
     let (mut count, mut id_range, mut by_consumer) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
     for pending in group.all_pending(key, Id::ZERO) {
         count += 1;
         id_range = Some((id_range.map_or(pending.id, |(first, _)| first), pending.id));
         *by_consumer.entry(pending.consumer).or_default() += 1;
     }
-    let id = |id: Option<Id>| id.map_or(CommandReply::Nil, |id| CommandReply::Bytes(id.text()));
+    let id = |id: Option<Id>| id.map_or(Reply::Null, |id| Reply::Bulk(id.text()));
     let by_consumer = by_consumer.into_iter().map(|(consumer, consumer_count)| {
-        CommandReply::Array(vec![
-            CommandReply::Bytes(consumer),
-            CommandReply::Bytes(consumer_count.to_string().into_bytes()),
-        ])
+        Reply::Array(vec![Reply::Bulk(consumer), Reply::Bulk(consumer_count.to_string().into_bytes())])
     });
-    let by_consumer: Vec<CommandReply> = by_consumer.collect();
-    let by_consumer =
-        if by_consumer.is_empty() { CommandReply::NilArray } else { CommandReply::Array(by_consumer) };
-    CommandReply::Array(vec![
-        CommandReply::count(count),
+    let by_consumer: Vec<Reply> = by_consumer.collect();
+    let by_consumer = if by_consumer.is_empty() { Reply::NullArray } else { Reply::Array(by_consumer) };
+    Reply::Array(vec![
+        Reply::count(count),
         id(id_range.map(|id_range| id_range.0)),
         id(id_range.map(|id_range| id_range.1)),
         by_consumer,
     ])
 }
 
-pub(super) fn integer_reply(number: u64) -> CommandReply {
-    CommandReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+pub(super) fn integer_reply(number: u64) -> Reply {
+    Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
 /// Looks up or creates the consumer `name`, and sets its `seen-time` (the time of its last request) to now.
@@ -168,12 +165,8 @@ struct ClaimOptions {
 impl ClaimOptions {
     /// Parses the `min-idle-time` argument, and sets all other options to their defaults. `error_text` is the
     /// error for a `min_idle` that is not an integer.
-    fn new(
-        key: &KeyView,
-        min_idle: &[u8],
-        error_text: &'static str,
-    ) -> Result<ClaimOptions, CollectionError> {
-        let min_idle = parse_integer(min_idle).ok_or(CollectionError::text(error_text))?;
+    fn new(key: &KeyView, min_idle: &[u8], error_text: &'static str) -> Result<ClaimOptions, CommandError> {
+        let min_idle = parse_integer(min_idle).ok_or(CommandError::text(error_text))?;
         let min_idle_ms = u64::try_from(min_idle).unwrap_or(0);
         let (is_forced, is_just_id) = (false, false);
         Ok(ClaimOptions {
@@ -186,9 +179,9 @@ impl ClaimOptions {
         })
     }
 
-    fn parse_options(&mut self, key: &KeyView, args: &[&[u8]]) -> Result<(), CollectionError> {
+    fn parse_options(&mut self, key: &KeyView, args: &[&[u8]]) -> Result<(), CommandError> {
         let now = i64::try_from(key.now().0).unwrap_or(i64::MAX);
-        let parse_number = |arg, error_text| parse_integer(arg).ok_or(CollectionError::text(error_text));
+        let parse_number = |arg, error_text| parse_integer(arg).ok_or(CommandError::text(error_text));
         // As in Redis, a time that is negative or in the future is replaced with the current time.
         let clamp_time = |ms: i64| u64::try_from(ms).unwrap_or(key.now().0).min(key.now().0);
         let mut remaining_args = args;
@@ -227,7 +220,7 @@ impl ClaimOptions {
                     remaining_args
                 }
                 [name, ..] => {
-                    return Err(CollectionError::Text(
+                    return Err(CommandError::Text(
                         format!("ERR Unrecognized XCLAIM option '{}'", display_name(name)).into(),
                     ));
                 }
@@ -242,7 +235,7 @@ impl ClaimOptions {
         key: &mut KeyView,
         mut pending: PendingEntry,
         consumer: &mut Consumer,
-    ) -> Option<CommandReply> {
+    ) -> Option<Reply> {
         if pending.idle_ms(key) < self.min_idle_ms {
             return None;
         }
@@ -250,7 +243,7 @@ impl ClaimOptions {
     }
 
     /// Transfers `pending` to `consumer`, and returns the reply for that entry.
-    fn assign(&self, key: &mut KeyView, pending: &mut PendingEntry, consumer: &mut Consumer) -> CommandReply {
+    fn assign(&self, key: &mut KeyView, pending: &mut PendingEntry, consumer: &mut Consumer) -> Reply {
         let next_delivery_count = pending.delivery_count.saturating_add(u64::from(!self.is_just_id));
         (pending.delivered_ms, pending.delivery_count) =
             (self.delivered_ms, self.retry_count.unwrap_or(next_delivery_count));
@@ -259,16 +252,16 @@ impl ClaimOptions {
         consumer.active_ms = Some(key.now().0);
         match key.get_by_id(element_id(pending.id)).filter(|_| !self.is_just_id) {
             Some(entry) => to_reply(entry),
-            None => CommandReply::Bytes(pending.id.text()),
+            None => Reply::Bulk(pending.id.text()),
         }
     }
 }
 
 /// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
 /// [LASTID id]`. `args` begins with the key's name.
-fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let [key_name, group, consumer, min_idle, remaining_args @ ..] = args else {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     };
     let mut group = find(key, key_name, group)?;
     let mut claim_options =
@@ -278,9 +271,8 @@ fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
     check_group_or_consumer_name(consumer)?;
     check_pending_name_bytes(ids.iter().map(|_| *consumer))?;
     if !claim_options.is_just_id {
-        let reply_bytes = |entry: &Element| {
-            entry.value().len() + fields_and_values(entry).count() * size_of::<CommandReply>()
-        };
+        let reply_bytes =
+            |entry: &Element| entry.value().len() + fields_and_values(entry).count() * size_of::<Reply>();
         check_repetitions(ids.iter().filter_map(|id| key.get_by_id(element_id(*id))), reply_bytes)?;
     }
     if claim_options.last_id > group.last_delivered_id {
@@ -308,16 +300,16 @@ fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
         }
     }
     group.write_consumer(key, &consumer);
-    Ok(CommandReply::Array(claimed_entries))
+    Ok(Reply::Array(claimed_entries))
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
 /// claimed entries, and the IDs of pending entries that have been deleted from the stream. `args` begins with
 /// the key's name.
-fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    const INVALID_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
+fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    const INVALID_COUNT: CommandError = CommandError::text("ERR COUNT must be > 0");
     let [key_name, group, consumer, min_idle, start, options @ ..] = args else {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     };
     let mut claim_options =
         ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
@@ -333,7 +325,7 @@ fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collect
                 claim_options.is_just_id = true;
                 remaining_args
             }
-            _ => return Err(CollectionError::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     let group = find(key, key_name, group)?;
@@ -352,16 +344,12 @@ fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collect
         attempts_left -= 1;
         if key.get_by_id(element_id(pending.id)).is_none() {
             group.acknowledge(key, pending.id);
-            deleted_ids.push(CommandReply::Bytes(pending.id.text()));
+            deleted_ids.push(Reply::Bulk(pending.id.text()));
         } else {
             claimed_entries.extend(claim_options.assign_if_idle(key, pending, &mut consumer));
         }
     }
     group.write_consumer(key, &consumer);
     let next = remaining_candidates.peek().map_or(Id::ZERO, |next| next.id);
-    Ok(CommandReply::Array(vec![
-        CommandReply::Bytes(next.text()),
-        CommandReply::Array(claimed_entries),
-        CommandReply::Array(deleted_ids),
-    ]))
+    Ok(Reply::Array(vec![Reply::Bulk(next.text()), Reply::Array(claimed_entries), Reply::Array(deleted_ids)]))
 }

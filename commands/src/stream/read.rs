@@ -2,6 +2,7 @@
 //! [`StreamReadRequest`], and then calls a handler in this module once for each stream. The handlers
 //! therefore take simpler arguments than the commands that clients send.
 
+use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
 
 use super::entry::{entry_count_up_to, fields_reply, id_of, primary_rank_of, to_reply};
@@ -11,9 +12,9 @@ use super::pending_list::PendingEntry;
 use super::state::{Consumer, Group, KIND, StreamHeader};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
+use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::limits::{check_group_or_consumer_name, pending_entries_max};
-use crate::reply::{CollectionError, CommandReply};
 
 /// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
 /// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
@@ -37,7 +38,7 @@ pub struct StreamReadRequest<'a> {
 
 impl<'a> StreamReadRequest<'a> {
     /// Parses the arguments of `XREADGROUP` if `is_xreadgroup` is true, and those of `XREAD` otherwise.
-    pub fn parse(args: &[&'a [u8]], is_xreadgroup: bool) -> Result<StreamReadRequest<'a>, CollectionError> {
+    pub fn parse(args: &[&'a [u8]], is_xreadgroup: bool) -> Result<StreamReadRequest<'a>, CommandError> {
         let mut request =
             StreamReadRequest { group: None, block_ms: None, count: 0, is_noack: false, streams: Vec::new() };
         let mut remaining_args = args;
@@ -53,7 +54,7 @@ impl<'a> StreamReadRequest<'a> {
                 }
                 [name, streams @ ..] if is_keyword(name, "streams") && !streams.is_empty() => {
                     if streams.len() % 2 == 1 {
-                        return Err(CollectionError::text(
+                        return Err(CommandError::text(
                             "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
                         ));
                     }
@@ -62,7 +63,7 @@ impl<'a> StreamReadRequest<'a> {
                     break;
                 }
                 [name, _, _, ..] if is_keyword(name, "group") && !is_xreadgroup => {
-                    return Err(CollectionError::text(
+                    return Err(CommandError::text(
                         "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",
                     ));
                 }
@@ -73,7 +74,7 @@ impl<'a> StreamReadRequest<'a> {
                     remaining_args
                 }
                 [name, ..] if is_keyword(name, "noack") && !is_xreadgroup => {
-                    return Err(CollectionError::text(
+                    return Err(CommandError::text(
                         "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.",
                     ));
                 }
@@ -81,20 +82,20 @@ impl<'a> StreamReadRequest<'a> {
                     request.is_noack = true;
                     remaining_args
                 }
-                _ => return Err(CollectionError::SYNTAX),
+                _ => return Err(CommandError::SYNTAX),
             }
         }
         if is_xreadgroup && request.group.is_none() {
-            return Err(CollectionError::text("ERR Missing GROUP option for XREADGROUP"));
+            return Err(CommandError::text("ERR Missing GROUP option for XREADGROUP"));
         }
         Ok(request)
     }
 }
 
-fn parse_timeout(arg: &[u8]) -> Result<u64, CollectionError> {
+fn parse_timeout(arg: &[u8]) -> Result<u64, CommandError> {
     let ms =
-        parse_i64(arg).map_err(|_| CollectionError::text("ERR timeout is not an integer or out of range"))?;
-    u64::try_from(ms).map_err(|_| CollectionError::text("ERR timeout is negative"))
+        parse_i64(arg).map_err(|_| CommandError::text("ERR timeout is not an integer or out of range"))?;
+    u64::try_from(ms).map_err(|_| CommandError::text("ERR timeout is negative"))
 }
 
 /// The position at which `XREAD` starts: it returns only entries with IDs higher than this one.
@@ -103,11 +104,11 @@ pub struct ReadStart(Id);
 
 impl ReadStart {
     /// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
-    pub fn parse(key: &KeyView, arg: &[u8]) -> Result<ReadStart, CollectionError> {
+    pub fn parse(key: &KeyView, arg: &[u8]) -> Result<ReadStart, CommandError> {
         key.check_kind(KIND)?;
         match arg {
             b"$" => Ok(ReadStart(StreamHeader::aggregate(key).last_id)),
-            b">" => Err(CollectionError::text(
+            b">" => Err(CommandError::text(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
             )),
             _ => Id::parse(arg, 0).map(ReadStart),
@@ -121,8 +122,8 @@ impl ReadStart {
 }
 
 /// `XREAD` on one stream, with the arguments `start count`. Returns nil if there are no entries.
-pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
-    let &[start, count] = args else { return Err(CollectionError::SYNTAX) };
+pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[start, count] = args else { return Err(CommandError::SYNTAX) };
     let (ReadStart(start), count) = (ReadStart::parse(key, start)?, parse_count(count)?);
     let entries = key.iter(ElementKind::StreamEntry, entry_count_up_to(key, start)).take(count);
     Ok(array_or_nil(entries.map(to_reply).collect()))
@@ -135,7 +136,7 @@ pub fn check_group_read(
     key_name: &[u8],
     group: &[u8],
     start: &[u8],
-) -> Result<(), CollectionError> {
+) -> Result<(), CommandError> {
     find_group(key, key_name, group, start).map(drop)
 }
 
@@ -146,18 +147,18 @@ fn find_group(
     key_name: &[u8],
     group: &[u8],
     start: &[u8],
-) -> Result<(Group, Option<Id>), CollectionError> {
+) -> Result<(Group, Option<Id>), CommandError> {
     key.check_kind(KIND)?;
     let consumer_group = Group::find(key, group).ok_or_else(|| {
         let (key_name, group) = (display_name(key_name), display_name(group));
         let text = format!(
             "NOGROUP No such key '{key_name}' or consumer group '{group}' in XREADGROUP with GROUP option"
         );
-        CollectionError::Text(text.into())
+        CommandError::Text(text.into())
     })?;
     match start {
         b">" => Ok((consumer_group, None)),
-        b"$" => Err(CollectionError::text(
+        b"$" => Err(CommandError::text(
             "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying \
              a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
         )),
@@ -168,9 +169,9 @@ fn find_group(
 /// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. The fifth
 /// argument is `noack` if the client gave the `NOACK` option, and `ack` otherwise. Returns nil if `start` is
 /// `>` and there are no new entries.
-pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let &[key_name, group, consumer, count, ack_mode, start] = args else {
-        return Err(CollectionError::SYNTAX);
+        return Err(CommandError::SYNTAX);
     };
     let (mut group, start) = find_group(key, key_name, group, start)?;
     let (count, now) = (parse_count(count)?, key.now().0);
@@ -181,7 +182,7 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandRep
         active_ms: None,
     });
     let reply = match start {
-        Some(start) => CommandReply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
+        Some(start) => Reply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
         None => {
             let delivered_entries =
                 deliver_new_entries(key, &mut group, count.min(pending_entries_max(&consumer.name)));
@@ -196,7 +197,7 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandRep
         }
     };
     if existing_consumer.is_none()
-        || reply != CommandReply::Nil
+        || reply != Reply::Null
         || now.saturating_sub(consumer.seen_ms) >= SEEN_TIME_UPDATE_INTERVAL_MS
     {
         consumer.seen_ms = now;
@@ -212,7 +213,7 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandRep
 /// preference list is the entry's *rank*, and the group has one *cursor* for each rank. An entry is new if
 /// its ID is above the cursor of its rank (see [`Group::cursors`]), or if it reached this node only after the
 /// cursor had passed its ID (see [`gaps`]).
-fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, CommandReply)> {
+fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, Reply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {
         cursors
@@ -231,7 +232,7 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
         .filter_map(|id| key.get_by_id(entry::element_id(*id)))
         .filter(|entry| !is_after_cursor(entry))
         .take(count);
-    let mut delivered_entries: Vec<(Id, CommandReply)> =
+    let mut delivered_entries: Vec<(Id, Reply)> =
         undelivered_late_entries.map(|entry| (id_of(entry), to_reply(entry))).collect();
     let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
     // Then deliver the entries after the cursors.
@@ -267,7 +268,7 @@ fn redeliver_pending(
     consumer: &[u8],
     start: Id,
     count: usize,
-) -> Vec<CommandReply> {
+) -> Vec<Reply> {
     let Some(start) = start.next() else { return Vec::new() };
     let consumer_pending = group.all_pending(key, start).filter(|pending| pending.consumer == consumer);
     let consumer_pending: Vec<PendingEntry> = consumer_pending.take(count).collect();
@@ -278,20 +279,17 @@ fn redeliver_pending(
             (pending.delivered_ms, pending.delivery_count) = (now, pending.delivery_count.saturating_add(1));
             pending.write(key);
         }
-        CommandReply::Array(vec![
-            CommandReply::Bytes(pending.id.text()),
-            entry.unwrap_or(CommandReply::NilArray),
-        ])
+        Reply::Array(vec![Reply::Bulk(pending.id.text()), entry.unwrap_or(Reply::NullArray)])
     });
     entries.collect()
 }
 
-fn array_or_nil(entries: Vec<CommandReply>) -> CommandReply {
-    if entries.is_empty() { CommandReply::Nil } else { CommandReply::Array(entries) }
+fn array_or_nil(entries: Vec<Reply>) -> Reply {
+    if entries.is_empty() { Reply::Null } else { Reply::Array(entries) }
 }
 
 /// Parses the maximum number of entries to return. Zero or a negative number means no limit.
-fn parse_count(count: &[u8]) -> Result<usize, CollectionError> {
+fn parse_count(count: &[u8]) -> Result<usize, CommandError> {
     Ok(match usize::try_from(parse_i64(count)?).unwrap_or(0) {
         0 => usize::MAX,
         count => count,

@@ -25,7 +25,8 @@ use gyre_storage::{Element, ElementId, ElementKind, SHARED_RANK, varint};
 
 use super::delivery_history::DeliveryHistory;
 use super::id::Id;
-use crate::{CollectionError, KeyView};
+use crate::KeyView;
+use crate::error::CommandError;
 
 pub(super) const KIND: ElementKind = ElementKind::Stream;
 
@@ -382,7 +383,7 @@ pub(super) fn consumer_count(key: &KeyView) -> usize {
 }
 
 /// Returns whether the stream exists. Fails if the key has another type.
-pub(super) fn stream_exists(key: &KeyView) -> Result<bool, CollectionError> {
+pub(super) fn stream_exists(key: &KeyView) -> Result<bool, CommandError> {
     key.check_kind(KIND)?;
     Ok(key.len(KIND) > 0)
 }

@@ -7,11 +7,12 @@
 
 use std::collections::BTreeSet;
 
+use gyre_protocol::Reply;
 use gyre_storage::{ElementKind, Elements, Hlc, Patch, UnixMillis, Version};
 use proptest::prelude::*;
 
 use crate::testing::Keyspace;
-use crate::{CommandEnv, CommandReply, KeyView, actor, table};
+use crate::{CommandEnv, KeyView, actor, table};
 
 #[test]
 fn replies_match_redis() {
@@ -101,7 +102,7 @@ impl Side {
     /// Runs a command and applies its changes. `clock` is the current time in ticks of half a millisecond,
     /// and also serves as the timestamp of the changes. Returns the reply, and the changes as an encoded
     /// [`Patch`].
-    fn run(&mut self, clock: u64, line: &str) -> (CommandReply, Vec<u8>) {
+    fn run(&mut self, clock: u64, line: &str) -> (Reply, Vec<u8>) {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let env = CommandEnv {
             now: UnixMillis(clock / 2),
@@ -143,15 +144,15 @@ fn xsetid_lowers_the_ids_that_an_earlier_primary_has_stored() {
     side.run(3, "xsetid 9 maxdeletedid 2");
     // `XSETID` rejects an ID that is below the highest deleted ID.
     side.run(4, "xsetid 3");
-    assert_eq!(side.run(5, "xadd 4 a 1").0, CommandReply::bytes(b"4-0"));
+    assert_eq!(side.run(5, "xadd 4 a 1").0, Reply::bulk(b"4-0"));
 }
 
 /// The IDs of the entries that `reply` lists.
-fn entry_ids(reply: &CommandReply) -> Vec<Vec<u8>> {
-    let CommandReply::Array(entries) = reply else { return Vec::new() };
-    let id = |entry: &CommandReply| match entry {
-        CommandReply::Array(parts) => match &parts[..] {
-            [CommandReply::Bytes(id), ..] => id.clone(),
+fn entry_ids(reply: &Reply) -> Vec<Vec<u8>> {
+    let Reply::Array(entries) = reply else { return Vec::new() };
+    let id = |entry: &Reply| match entry {
+        Reply::Array(parts) => match &parts[..] {
+            [Reply::Bulk(id), ..] => id.clone(),
             _ => panic!("{entry:?}"),
         },
         _ => panic!("{entry:?}"),
@@ -182,7 +183,7 @@ proptest! {
                     for clock in clock..clock + 5 {
                         let id = if has_explicit_ids { format!("{clock}-1") } else { "*".to_owned() };
                         let reply = sides[side].run(clock, &format!("xadd {id} a b")).0;
-                        let CommandReply::Bytes(id) = reply else { panic!("{reply:?}") };
+                        let Reply::Bulk(id) = reply else { panic!("{reply:?}") };
                         prop_assert!(added_ids.insert(id), "an ID was generated twice");
                     }
                 }
@@ -240,7 +241,7 @@ proptest! {
             let other_elements = sides[1 - side].elements.clone();
             sides[side].merge(&other_elements);
             if action < 4 {
-                let CommandReply::Bytes(id) = sides[side].run(clock, "xadd * a b").0 else { panic!() };
+                let Reply::Bulk(id) = sides[side].run(clock, "xadd * a b").0 else { panic!() };
                 added_ids.push(id);
             } else {
                 let reply = sides[side].run(clock, &format!("xreadgroup s g c {} noack >", action - 4)).0;
@@ -295,7 +296,7 @@ fn an_entry_that_arrives_after_newer_entries_from_the_same_primary_is_delivered_
         // The next `XADD` is stored only on another replica. Its outcome is unknown to the primary, which
         // therefore changes its `writer_id`.
         let mut replica = Side { elements: side.elements.clone(), ..Side::new(0) };
-        let CommandReply::Bytes(late_id) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
+        let Reply::Bulk(late_id) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
         side.writer_id += 1;
         side.run(4, "xadd * a b");
         let read = |side: &mut Side, clock| entry_ids(&side.run(clock, "xreadgroup s g c 0 noack >").0);
@@ -340,7 +341,7 @@ proptest! {
         }
         side.merge(&replica.elements);
         for clock in (500..580).step_by(2) {
-            prop_assert_eq!(side.run(clock, "xpending s g - + 9").0, CommandReply::Array(Vec::new()));
+            prop_assert_eq!(side.run(clock, "xpending s g - + 9").0, Reply::Array(Vec::new()));
             side.rank = (side.rank + 1) % 3;
             consume(&mut side, clock, 1);
         }

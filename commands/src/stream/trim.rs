@@ -4,8 +4,9 @@ use gyre_storage::{ElementId, ElementKind};
 
 use super::id::Id;
 use super::state::StreamHeader;
+use crate::KeyView;
 use crate::args::parse_i64;
-use crate::{CollectionError, KeyView};
+use crate::error::CommandError;
 
 /// Redis stores a stream in *blocks* of this many entries by default (`stream-node-max-entries`), and
 /// approximate trimming (`~`) removes only whole blocks. Gyre has no such blocks, but computes where their
@@ -45,7 +46,7 @@ impl Options {
     pub(super) fn parse_option<'w, 'a>(
         &mut self,
         args: &'w [&'a [u8]],
-    ) -> Result<Option<&'w [&'a [u8]]>, CollectionError> {
+    ) -> Result<Option<&'w [&'a [u8]]>, CommandError> {
         let [name, rest @ ..] = args else { return Ok(None) };
         if rest.is_empty() {
             return Ok(None);
@@ -53,8 +54,7 @@ impl Options {
         if name.eq_ignore_ascii_case(b"limit") {
             let [limit, rest @ ..] = rest else { return Ok(None) };
             let limit = usize::try_from(parse_i64(limit)?);
-            self.limit =
-                Some(limit.map_err(|_| CollectionError::text("ERR The LIMIT argument must be >= 0."))?);
+            self.limit = Some(limit.map_err(|_| CommandError::text("ERR The LIMIT argument must be >= 0."))?);
             return Ok(Some(rest));
         }
         let is_maxlen = name.eq_ignore_ascii_case(b"maxlen");
@@ -62,7 +62,7 @@ impl Options {
             return Ok(None);
         }
         if self.strategy.is_some() {
-            return Err(CollectionError::text(
+            return Err(CommandError::text(
                 "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
             ));
         }
@@ -76,9 +76,7 @@ impl Options {
         };
         self.strategy = Some(if is_maxlen {
             let length = usize::try_from(parse_i64(threshold)?);
-            Strategy::MaxLen(
-                length.map_err(|_| CollectionError::text("ERR The MAXLEN argument must be >= 0."))?,
-            )
+            Strategy::MaxLen(length.map_err(|_| CommandError::text("ERR The MAXLEN argument must be >= 0."))?)
         } else {
             Strategy::MinId(Id::parse(threshold, 0)?)
         });
@@ -87,19 +85,19 @@ impl Options {
 
     /// Validates the parsed options. Returns `None` if they request no trimming. `requires_strategy` is true
     /// for `XTRIM`, which requires `MAXLEN` or `MINID`.
-    pub(super) fn finish(self, requires_strategy: bool) -> Result<Option<Trim>, CollectionError> {
+    pub(super) fn finish(self, requires_strategy: bool) -> Result<Option<Trim>, CommandError> {
         if self.strategy.is_none() && self.limit.is_some_and(|limit| limit > 0) {
-            return Err(CollectionError::text(
+            return Err(CommandError::text(
                 "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy",
             ));
         }
         if self.strategy.is_none() && requires_strategy {
-            return Err(CollectionError::text(
+            return Err(CommandError::text(
                 "ERR syntax error, XTRIM must be called with a trimming strategy",
             ));
         }
         if self.limit.is_some() && !self.is_approximate {
-            return Err(CollectionError::text(
+            return Err(CommandError::text(
                 "ERR syntax error, LIMIT cannot be used without the special ~ option",
             ));
         }

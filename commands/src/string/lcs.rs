@@ -4,11 +4,10 @@ use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::Record;
 
 use super::subsequence::{CommonSubsequence, is_too_large, longest_common, step_count};
-use crate::args::is_keyword;
+use crate::args::{is_keyword, parse_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
-use crate::options::integer;
 use crate::records::Records;
 use crate::spec::key_spec::keys;
 use crate::spec::{CommandSpec, Group, Handler};
@@ -77,7 +76,7 @@ fn parse(args: &OwnedArgs) -> Result<LcsOptions, CommandError> {
             () if is_keyword(option, "idx") => lcs_options.with_indexes = true,
             () if is_keyword(option, "withmatchlen") => lcs_options.with_match_lengths = true,
             () if is_keyword(option, "minmatchlen") => {
-                let minimum = integer(options.next().ok_or(CommandError::SYNTAX)?)?;
+                let minimum = parse_i64(options.next().ok_or(CommandError::SYNTAX)?)?;
                 lcs_options.match_bytes_min = usize::try_from(minimum).unwrap_or(0);
             }
             () => return Err(CommandError::SYNTAX),

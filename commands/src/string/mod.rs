@@ -7,7 +7,7 @@ mod subsequence;
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{Record, UnixMillis};
 
-use crate::args::is_keyword;
+use crate::args::{is_keyword, parse_i64};
 use crate::bitmap::bits::{clamp_range, is_backward};
 use crate::error::{CommandError, CommandResult};
 use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
@@ -187,9 +187,9 @@ fn setrange<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
 /// `GETRANGE key start end`, and `SUBSTR`, its old name.
 fn getrange<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
     // Reject invalid arguments before the key is read.
-    options::integer(args.arg(2)).and(options::integer(args.arg(3)))?;
+    parse_i64(args.arg(2)).and(parse_i64(args.arg(3)))?;
     Ok(KeyOp::read(|record, args, now| {
-        let (start, end) = (options::integer(args.arg(2))?, options::integer(args.arg(3))?);
+        let (start, end) = (parse_i64(args.arg(2))?, parse_i64(args.arg(3))?);
         with_string(record, now, |text| {
             let text = text.unwrap_or_default();
             let range = clamp_range(text.len(), start, end).filter(|_| !is_backward(start, end));
@@ -200,12 +200,12 @@ fn getrange<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
 
 /// `INCRBY key increment`.
 fn incrby<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
-    Ok(KeyOp::rmw(Rmw::Add { delta: options::integer(args.arg(2))? }))
+    Ok(KeyOp::rmw(Rmw::Add { delta: parse_i64(args.arg(2))? }))
 }
 
 /// `DECRBY key decrement`.
 fn decrby<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
-    let delta = options::integer(args.arg(2))?.checked_neg().ok_or(DECREMENT_OVERFLOW)?;
+    let delta = parse_i64(args.arg(2))?.checked_neg().ok_or(DECREMENT_OVERFLOW)?;
     Ok(KeyOp::rmw(Rmw::Add { delta }))
 }
 

@@ -51,7 +51,7 @@ fn docs_entry(command: &CommandSpec) -> (Reply, Reply) {
     let mut pairs = vec![
         ("summary", Reply::text(command.summary)),
         ("since", Reply::text(command.since)),
-        ("group", Reply::text(command.group.name())),
+        ("group", Reply::text(command.group.as_ref())),
     ];
     if !command.complexity.is_empty() {
         pairs.push(("complexity", Reply::text(command.complexity)));

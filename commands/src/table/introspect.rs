@@ -3,7 +3,6 @@
 use gyre_protocol::{Args, Reply};
 
 use super::{CommandSpec, all, in_category, lookup, resolve, top_level};
-use crate::error::CommandError;
 use crate::glob;
 use crate::spec::key_spec::{KeyLocation, KeySpec};
 
@@ -128,7 +127,7 @@ pub fn list(args: Args<'_>) -> Reply {
         }
         3 if is_keyword(0, b"FILTERBY") && is_keyword(1, b"PATTERN") => {
             if let Err(error) = glob::check_cost(filter_value) {
-                return CommandError::from(error).into();
+                return error.into();
             }
             let pattern = filter_value.to_ascii_lowercase();
             all().iter().filter(|command| glob::matches(&pattern, command.name.as_bytes())).collect()

@@ -25,7 +25,7 @@ use hashbrown::HashMap;
 
 use crate::args::is_keyword;
 use crate::collection::CollectionCommand;
-use crate::reply::CollectionError;
+use crate::error::CommandError;
 use crate::spec::Categories;
 use crate::{
     algebra, bitmap, generic, geo, hash, hyperloglog, list, multi_pop, replace, scan, server, set, siblings,
@@ -82,8 +82,8 @@ const SECTIONS: &[&[CommandSpec]] = &[
 /// `gyre.combine key command argument …`: runs a [`Handler::Combine`] whose only source is `key`, and returns
 /// the result instead of storing it.
 pub(crate) const COMBINE: CollectionCommand = CollectionCommand::internal("gyre.combine", |key, args| {
-    let (name, args) = args.split_first().ok_or(CollectionError::SYNTAX)?;
-    let command = lookup(name).and_then(CommandSpec::combiner).ok_or(CollectionError::SYNTAX)?;
+    let (name, args) = args.split_first().ok_or(CommandError::SYNTAX)?;
+    let command = lookup(name).and_then(CommandSpec::combiner).ok_or(CommandError::SYNTAX)?;
     Ok((command.run)(std::slice::from_ref(key), args)?.pack())
 });
 

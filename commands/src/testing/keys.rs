@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use gyre_storage::{ElementId, Elements, Hlc, Patch, UnixMillis, Version};
 
-use crate::{CollectionError, Combiner, CommandEnv, CommandReply, KeyView, table};
+use crate::{Combiner, CommandEnv, CommandError, CommandResult, KeyView, table};
 
 #[derive(Default)]
 pub(crate) struct Keyspace {
@@ -32,7 +32,7 @@ impl Keyspace {
 
     /// Runs the command called `name`, and commits its changes. `args` are all of its arguments, including
     /// the key names.
-    pub(crate) fn run(&mut self, name: &[u8], args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+    pub(crate) fn run(&mut self, name: &[u8], args: &[&[u8]]) -> CommandResult {
         self.clock += 1;
         match (
             table::lookup(name).and_then(table::CommandSpec::combiner),
@@ -48,11 +48,11 @@ impl Keyspace {
                 self.commit(key, patch);
                 reply
             }
-            _ => Err(CollectionError::text("ERR unknown command")),
+            _ => Err(CommandError::text("ERR unknown command")),
         }
     }
 
-    fn run_multi_key(&mut self, command: Combiner, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+    fn run_multi_key(&mut self, command: Combiner, args: &[&[u8]]) -> CommandResult {
         let keys = (command.key_positions)(args)?;
         let sources = args.get(keys.sources).unwrap_or_default();
         let sources: Vec<KeyView> = sources.iter().map(|key| self.key_view(key)).collect();

@@ -2,7 +2,10 @@
 
 mod keys;
 
-use crate::{CollectionError, CommandReply, KeyView, table};
+use gyre_protocol::Reply;
+
+use crate::error::CommandResult;
+use crate::{KeyView, table};
 
 pub(crate) use keys::Keyspace;
 
@@ -30,7 +33,7 @@ pub(crate) fn empty_key_view(random_seed: u32) -> KeyView {
 }
 
 /// Runs the command in `line`, written as `name argument …`, on `key`. The line omits the key's name.
-pub(crate) fn run(key: &mut KeyView, line: &str) -> Result<CommandReply, CollectionError> {
+pub(crate) fn run(key: &mut KeyView, line: &str) -> CommandResult {
     let args = split_args(line);
     (table::find_collection_command(args[0]).unwrap().run)(key, &args[1..])
 }
@@ -42,29 +45,29 @@ pub(crate) fn split_args(line: &str) -> Vec<&[u8]> {
 
 /// Formats a reply as text. The items of sets and maps are sorted, so that the text does not depend on their
 /// order.
-pub(crate) fn format_reply(result: Result<CommandReply, CollectionError>) -> String {
-    let item_texts = |items: Vec<CommandReply>| {
-        items.into_iter().map(|item| format_reply(Ok(item))).collect::<Vec<String>>()
+pub(crate) fn format_reply(result: CommandResult) -> String {
+    let item_texts =
+        |items: Vec<Reply>| items.into_iter().map(|item| format_reply(Ok(item))).collect::<Vec<String>>();
+    let pair_texts = |pairs: Vec<_>| {
+        Vec::from_iter(pairs.into_iter().map(|(name, value)| item_texts(vec![name, value]).join(": ")))
     };
-    let pair_texts = |items| item_texts(items).chunks(2).map(|pair| pair.join(": ")).collect::<Vec<String>>();
     let sorted = |mut item_texts: Vec<String>| {
         item_texts.sort();
         item_texts
     };
     match result {
-        Err(error) => error.message().to_owned(),
-        Ok(CommandReply::Nil) => "nil".to_owned(),
-        Ok(CommandReply::NilArray) => "nil array".to_owned(),
-        Ok(CommandReply::Ok) => "OK".to_owned(),
-        Ok(CommandReply::Integer(number)) => number.to_string(),
-        Ok(CommandReply::Double(number)) => number.to_string(),
-        Ok(CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes)) if bytes.is_empty() => "''".to_owned(),
-        Ok(CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes)) => {
-            String::from_utf8_lossy(&bytes).into_owned()
-        }
-        Ok(CommandReply::Array(items)) => format!("[{}]", item_texts(items).join(" ")),
-        Ok(CommandReply::Set(items)) => format!("{{{}}}", sorted(item_texts(items)).join(" ")),
-        Ok(CommandReply::Map(items)) => format!("{{{}}}", sorted(pair_texts(items)).join(", ")),
-        Ok(CommandReply::Pairs(items)) => format!("[{}]", pair_texts(items).join(", ")),
+        Err(error) => error.to_string(),
+        Ok(Reply::Null) => "nil".to_owned(),
+        Ok(Reply::NullArray) => "nil array".to_owned(),
+        Ok(Reply::Ok) => "OK".to_owned(),
+        Ok(Reply::Integer(number)) => number.to_string(),
+        Ok(Reply::Double(number)) => number.to_string(),
+        Ok(Reply::Bulk(bytes) | Reply::Decimal(bytes)) if bytes.is_empty() => "''".to_owned(),
+        Ok(Reply::Bulk(bytes) | Reply::Decimal(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
+        Ok(Reply::Array(items)) => format!("[{}]", item_texts(items).join(" ")),
+        Ok(Reply::Set(items)) => format!("{{{}}}", sorted(item_texts(items)).join(" ")),
+        Ok(Reply::Map(items)) => format!("{{{}}}", sorted(pair_texts(items)).join(", ")),
+        Ok(Reply::Pairs(items)) => format!("[{}]", pair_texts(items).join(", ")),
+        Ok(other) => panic!("a primary cannot send {other:?}"),
     }
 }

@@ -3,8 +3,8 @@
 
 use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
-use gyre_commands::args::{is_keyword, number, printable};
-use gyre_commands::error::{text_error, too_many_arguments};
+use gyre_commands::args::{is_keyword, number, printable, too_many_arguments};
+use gyre_commands::error::text_error;
 use gyre_commands::{CommandError, CommandResult, CommandSpec, ServerCommand, table, value};
 use gyre_protocol::{Args, OwnedArgs, Reply, parse_i64};
 
@@ -68,7 +68,7 @@ pub async fn deluser(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         return Ok(as_transaction(cx, args).await);
     }
     let names: Vec<&[u8]> = args.from(2).collect();
-    value::write_in_db(cx, USERS_DB, USERS_KEY, b"hdel", &names).await.map(Reply::from)
+    value::write_in_db(cx, USERS_DB, USERS_KEY, b"hdel", &names).await
 }
 
 /// Submits the command `args` as a transaction. The transaction calls the command's handler ([`setuser`] or

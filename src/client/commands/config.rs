@@ -20,7 +20,7 @@ use crate::tls::{TlsCredentials, TlsState};
 /// wildcards, the reply spells the parameter's name as the request did, including its letter case.
 pub fn get(config: &Config, args: Args<'_>) -> Reply {
     if let Err(error) = args.from(2).into_iter().try_for_each(glob::check_cost) {
-        return CommandError::from(error).into();
+        return error.into();
     }
     let mut parameters = BTreeMap::new();
     for pattern in args.from(2).into_iter().map(String::from_utf8_lossy) {

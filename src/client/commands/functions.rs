@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use gyre_cluster::rmw::Rmw;
-use gyre_commands::args::{is_keyword, number, printable};
-use gyre_commands::error::{text_error, too_many_arguments};
+use gyre_commands::args::{is_keyword, number, printable, too_many_arguments};
+use gyre_commands::error::text_error;
 use gyre_commands::{CommandError, CommandResult, glob, value};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_scripting::{FunctionInfo, ScriptCode, shebang};
@@ -90,7 +90,7 @@ async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> R
 pub async fn delete(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let deleted_count = value::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
     match deleted_count {
-        gyre_commands::CommandReply::Integer(1) => Ok(Reply::Ok),
+        Reply::Integer(1) => Ok(Reply::Ok),
         _ => Err(CommandError::text("ERR Library not found")),
     }
 }

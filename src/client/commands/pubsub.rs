@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use gyre_cluster::pubsub::{ByKind, MATCHING_COST_MAX, SubscriptionKind, SubscriptionLimitError};
-use gyre_commands::args::number;
-use gyre_commands::error::too_many_arguments;
+use gyre_commands::args::{number, too_many_arguments};
 use gyre_commands::gather::gather;
 use gyre_commands::{CommandError, CommandResult, glob};
 use gyre_protocol::{OwnedArgs, Reply};

@@ -1,7 +1,6 @@
 //! The `SLOWLOG` subcommands.
 
-use gyre_commands::args::number;
-use gyre_commands::error::too_many_arguments;
+use gyre_commands::args::{number, too_many_arguments};
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply, parse_i64};
 

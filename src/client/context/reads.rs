@@ -167,7 +167,7 @@ impl CommandContext {
                 self.without_receipts().run_on_primary(key, &Rmw::Collection { commands }).await.ok()?,
             )
         } else {
-            Reply::from((query.run)(&mut collection_of(record, self), &[]).ok()?)
+            (query.run)(&mut collection_of(record, self), &[]).ok()?
         };
         if let Reply::Integer(count) = reply { Some(count) } else { None }
     }

@@ -9,13 +9,13 @@ use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
-use gyre_commands::{CollectionError, CommandError, CommandReply, CommandSpec, Traits, execute};
+use gyre_commands::{CommandError, CommandSpec, Traits, execute};
 use gyre_protocol::{Reply, Resp, Writer};
 use gyre_storage::{KeyRef, Record};
 
 use crate::client::context::outcome_error;
 use crate::client::pipeline::{Access, PendingCommand, RetainedRequest};
-use crate::client::render::{ReplyShape, write_collection_reply};
+use crate::client::render::ReplyShape;
 use crate::client::state::{CommandContext, Session};
 use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
@@ -87,7 +87,7 @@ impl Session {
         let command = pending.command.collection_command().expect("any other read is on a collection");
         let result =
             (command.run)(&mut key_view(record, now, rand::random()), &Vec::from_iter(arguments.from(2)));
-        self.complete_on_collection(sequence, &result, tick);
+        self.complete_reply(sequence, &result.unwrap_or_else(Reply::from), tick);
     }
 
     /// Retries a read of a large collection in a task, which can read a part of the collection or run the
@@ -150,9 +150,9 @@ impl Session {
                 return self.complete_rmw(last, Ok(RmwReply::Integer(second)), tick);
             }
             (ReplyShape::Collection, Ok(RmwReply::Replies(results))) => {
-                return results.iter().try_fold(sequence, |sequence, result| {
+                return results.into_iter().try_fold(sequence, |sequence, result| {
                     let (_, next) = self.pipeline.pending(sequence)?;
-                    self.complete_on_collection(sequence, result, tick);
+                    self.complete_reply(sequence, &result.unwrap_or_else(Reply::from), tick);
                     next
                 });
             }
@@ -176,25 +176,6 @@ impl Session {
         while let Some(sequence) = next {
             next = self.pipeline.pending(sequence).and_then(|(_, next)| next);
             self.complete_reply(sequence, error, tick);
-        }
-    }
-
-    fn complete_on_collection(
-        &mut self,
-        sequence: u32,
-        result: &Result<CommandReply, CollectionError>,
-        tick: &Tick<'_>,
-    ) {
-        match result {
-            Ok(reply) => {
-                self.complete_with(sequence, |writer| write_collection_reply(reply, writer), None, tick);
-            }
-            Err(error) => self.complete_with(
-                sequence,
-                |writer| writer.error(error.message()),
-                Some(error.message()),
-                tick,
-            ),
         }
     }
 

@@ -1,7 +1,8 @@
 //! Tests of group commit: read-modify-writes (RMWs) that wait for the lock of the same key form a *group*,
 //! and are committed together as one row.
 
-use gyre_commands::{CollectionError, CommandReply};
+use gyre_commands::{CommandError, CommandResult};
+use gyre_protocol::Reply;
 use gyre_storage::Record;
 
 use super::{Harness, QUORUM, REQUESTED_AT, timeout, value};
@@ -23,7 +24,7 @@ fn add(harness: &mut Harness, delta: i64) -> Tag {
     harness.rmw(&Rmw::Add { delta }, (QUORUM, QUORUM))
 }
 
-fn collection_outcome(reply: Result<CommandReply, CollectionError>) -> Outcome {
+fn collection_outcome(reply: CommandResult) -> Outcome {
     Outcome::RmwDone(RmwReply::Replies(vec![reply]))
 }
 
@@ -45,7 +46,7 @@ fn commands_that_wait_for_the_same_lock_are_committed_as_one_row_but_get_separat
     ];
     harness.reply_as_replica(2, &Record::ABSENT);
     harness.commit_batch();
-    assert_eq!(harness.outcome(first), collection_outcome(Ok(CommandReply::Integer(1))));
+    assert_eq!(harness.outcome(first), collection_outcome(Ok(Reply::Integer(1))));
     grant_next_lock(&mut harness);
     assert!(harness.shell.granted_locks.is_empty(), "no other operation waits for the lock");
     let stored = harness.shell.record.clone().unwrap();
@@ -54,9 +55,9 @@ fn commands_that_wait_for_the_same_lock_are_committed_as_one_row_but_get_separat
     assert!(waiting.iter().all(|&tag| harness.is_pending(tag)));
     assert_eq!(harness.shell.row_batch.len(), 1);
     harness.commit_batch();
-    let expected = [Ok(1), Ok(1), Err(CollectionError::WrongType), Ok(3)];
+    let expected = [Ok(1), Ok(1), Err(CommandError::WRONG_TYPE), Ok(3)];
     for (tag, expected) in waiting.into_iter().zip(expected) {
-        assert_eq!(harness.outcome(tag), collection_outcome(expected.map(CommandReply::Integer)));
+        assert_eq!(harness.outcome(tag), collection_outcome(expected.map(Reply::Integer)));
     }
     assert!(harness.shell.locks.is_empty());
 }
@@ -140,6 +141,6 @@ fn the_cas_of_a_group_carries_the_request_time_of_its_oldest_forwarded_command()
     let stored = harness.shell.record.clone().unwrap();
     harness.reply_as_replica(2, &stored);
     harness.commit_batch();
-    assert_eq!(harness.outcome(local_command), collection_outcome(Ok(CommandReply::Integer(1))));
+    assert_eq!(harness.outcome(local_command), collection_outcome(Ok(Reply::Integer(1))));
     assert!(matches!(harness.responses()[..], [Message::RmwResult { result: Ok(_), .. }]));
 }

@@ -119,7 +119,7 @@ impl WriteSet {
             &WriteSetEnv { now, actor, writer_id, version_after: &|_| version },
         ) {
             Ok(reply) => reply,
-            Err(error) => return Ok(vec![REJECTED, error.code()]),
+            Err(error) => return Ok(vec![REJECTED, error as u8]),
         };
         let mut out = vec![DONE];
         out.extend((copy.repeated_name_bytes as u64).to_le_bytes());

@@ -14,9 +14,8 @@ use std::time::Duration;
 
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
-use gyre_commands::args::number;
+use gyre_commands::args::{number, parse_i64};
 use gyre_commands::error::text_error;
-use gyre_commands::options::integer;
 use gyre_commands::{CommandError, CommandResult, table};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, SLOTS, Store};
@@ -52,7 +51,7 @@ pub async fn backup(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         4 => {
             let name = str::from_utf8(args.get(2)).ok().filter(|name| is_plain_file_name(name));
             let file = dir.join(name.ok_or(CommandError::text("ERR invalid checkpoint file name"))?);
-            let offset = u64::try_from(integer(args.get(3))?).map_err(|_| CommandError::NOT_AN_INTEGER)?;
+            let offset = u64::try_from(parse_i64(args.get(3))?).map_err(|_| CommandError::NOT_AN_INTEGER)?;
             run_blocking(move || read_chunk(&file, offset)).await
         }
         _ => Err(CommandError::SYNTAX),
@@ -156,7 +155,7 @@ pub async fn restore(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     }
     let node = cx.node();
     let db_exists = |db: &u8| !is_client_db(*db) || usize::from(*db) < node.config.load().databases;
-    let db = u8::try_from(integer(args.get(3))?).ok().filter(db_exists);
+    let db = u8::try_from(parse_i64(args.get(3))?).ok().filter(db_exists);
     let key = KeyRef::new(db.ok_or(CommandError::text("ERR DB index is out of range"))?, args.get(2));
     let rows = Record::decode(args.get(4)).ok().filter(|rows| rows.rows(key).next().is_some());
     let rows = rows.ok_or(CommandError::text("ERR Bad data format"))?;

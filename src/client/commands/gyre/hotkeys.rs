@@ -4,9 +4,8 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use gyre_cluster::coordinator::HotKey;
-use gyre_commands::args::number;
+use gyre_commands::args::{number, parse_i64};
 use gyre_commands::gather::gather;
-use gyre_commands::options::integer;
 use gyre_commands::value::value_bytes;
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{OwnedArgs, Reply};
@@ -20,7 +19,7 @@ const COUNT_MAX: i64 = 128;
 /// `GYRE HOTKEYS [count]`: returns a map of statistics for each key, starting with the most frequently
 /// accessed key.
 pub async fn hotkeys(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
-    let count = if args.len() > 2 { integer(args.get(2))? } else { COUNT_DEFAULT };
+    let count = if args.len() > 2 { parse_i64(args.get(2))? } else { COUNT_DEFAULT };
     let count = usize::try_from(count.clamp(0, COUNT_MAX)).unwrap_or_default();
     let keys = hottest_keys(cx, count).await;
     let entries = gather(keys, |((db, key), (reads, writes))| async move {

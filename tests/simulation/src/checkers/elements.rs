@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_cluster::level::Consistency;
-use gyre_commands::CommandReply;
+use gyre_protocol::Reply;
 use gyre_storage::{ElementId, ElementKind, Record};
 
 use super::journal::last_marker_tag;
@@ -138,16 +138,17 @@ impl ElementChecker {
     pub(crate) fn record_acknowledgment(
         &mut self,
         operation: &Operation,
-        reply: &CommandReply,
+        reply: &Reply,
         holder_count: usize,
     ) -> Verdict {
         let (member, is_added) = match (operation.action, reply) {
-            (Action::AddMember, CommandReply::Integer(1))
-            | (Action::Push { .. }, CommandReply::Integer(1..)) => (operation.tag.0, true),
-            (Action::RemoveMember { added_by }, CommandReply::Integer(1)) => (added_by.0, false),
-            (Action::RemoveMember { .. }, CommandReply::Integer(0)) => return Ok(()),
-            (Action::Pop { .. }, CommandReply::Bytes(value)) => (self.check_pop(operation, value)?, false),
-            (Action::Pop { .. }, CommandReply::Nil) => {
+            (Action::AddMember, Reply::Integer(1)) | (Action::Push { .. }, Reply::Integer(1..)) => {
+                (operation.tag.0, true)
+            }
+            (Action::RemoveMember { added_by }, Reply::Integer(1)) => (added_by.0, false),
+            (Action::RemoveMember { .. }, Reply::Integer(0)) => return Ok(()),
+            (Action::Pop { .. }, Reply::Bulk(value)) => (self.check_pop(operation, value)?, false),
+            (Action::Pop { .. }, Reply::Null) => {
                 return self.check_visible_members(operation, &BTreeSet::new());
             }
             _ => return Err(format!("unexpected reply {reply:?}\n{operation}")),

@@ -3,7 +3,7 @@
 use gyre_cluster::level::Consistency;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::rmw::RmwReply;
-use gyre_commands::CommandReply;
+use gyre_protocol::Reply;
 use gyre_storage::{ElementId, Record, Slot, UnixMillis, ValueView, Version};
 
 use super::chunks::value_version;
@@ -276,7 +276,7 @@ impl KeyChecker {
                 ensure!(first_reply.is_some(), "the command failed: {replies:?}\n{operation}");
                 self.elements.record_acknowledgment(
                     operation,
-                    first_reply.unwrap_or(&CommandReply::Nil),
+                    first_reply.unwrap_or(&Reply::Null),
                     holder_count,
                 )?;
             }

@@ -84,7 +84,7 @@ async fn submit(host: SimHost, chain: RmwChain, key_hash: u64) -> Outcome {
 fn first_reply(reply: RmwReply) -> Reply {
     match reply {
         RmwReply::Chain(first, _) => first_reply(first.expect("the key has the right type")),
-        RmwReply::Replies(mut replies) => replies.remove(0).expect("the key has the right type").into(),
+        RmwReply::Replies(mut replies) => replies.remove(0).expect("the key has the right type"),
         other => other.into(),
     }
 }
@@ -96,5 +96,4 @@ pub(super) fn read_reply(command: &CommandSpec, args: &OwnedArgs, record: &Recor
     };
     (command.run)(&mut key_view(record, now, 0), &Vec::from_iter(args.from(2)))
         .expect("the key has the right type")
-        .into()
 }

@@ -1,10 +1,11 @@
-//! Encoding primitives for the cluster's metadata records, handshakes and messages. Integers are
+//! Encoding primitives for metadata records, handshakes and messages. Integers are
 //! little-endian, strings and lists have a maximum length, and decoding never panics.
 
-use gyre_storage::varint;
-pub(crate) use gyre_storage::varint::{length as varint_bytes, put as put_varint};
+use crate::varint;
+pub use crate::varint::{length as varint_bytes, put as put_varint};
+use crate::version::{Hlc, Version};
 
-/// The error with which every decoder in this crate rejects corrupt or hostile input.
+/// The error with which every decoder rejects corrupt or hostile input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed bytes")]
 pub struct Malformed;
@@ -19,7 +20,7 @@ impl<'a> Reader<'a> {
         Reader { bytes }
     }
 
-    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+    pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
         let (array, remaining) = self.bytes.split_first_chunk().ok_or(Malformed)?;
         self.bytes = remaining;
         Ok(*array)
@@ -29,11 +30,11 @@ impl<'a> Reader<'a> {
         self.array().map(u8::from_le_bytes)
     }
 
-    pub(crate) fn u16(&mut self) -> Result<u16, Malformed> {
+    pub fn u16(&mut self) -> Result<u16, Malformed> {
         self.array().map(u16::from_le_bytes)
     }
 
-    pub(crate) fn u32(&mut self) -> Result<u32, Malformed> {
+    pub fn u32(&mut self) -> Result<u32, Malformed> {
         self.array().map(u32::from_le_bytes)
     }
 
@@ -41,8 +42,22 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    pub(crate) fn u128(&mut self) -> Result<u128, Malformed> {
+    pub fn u128(&mut self) -> Result<u128, Malformed> {
         self.array().map(u128::from_le_bytes)
+    }
+
+    pub fn i64(&mut self) -> Result<i64, Malformed> {
+        self.array().map(i64::from_le_bytes)
+    }
+
+    /// Reads a timestamp and a node ID.
+    pub fn version(&mut self) -> Result<Version, Malformed> {
+        Ok(Version { hlc: Hlc(self.u64()?), node: self.u64()? })
+    }
+
+    /// Whether all input has been consumed.
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
     }
 
     /// Reads an integer written by [`put_varint`].
@@ -79,7 +94,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a string that [`put_text`] has written. Fails if it is longer than `bytes_max` bytes.
-    pub(crate) fn text(&mut self, bytes_max: usize) -> Result<String, Malformed> {
+    pub fn text(&mut self, bytes_max: usize) -> Result<String, Malformed> {
         let length = usize::from(self.u16()?);
         let (text, remaining) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
         if length > bytes_max {
@@ -92,7 +107,7 @@ impl<'a> Reader<'a> {
     /// Reads an item count that [`put_count`] has written, and then that many items. Fails if the count
     /// exceeds `count_max`. Memory is allocated only as items are decoded, so a corrupt or forged count
     /// cannot cause a large allocation.
-    pub(crate) fn list<T>(
+    pub fn list<T>(
         &mut self,
         count_max: usize,
         mut read_item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
@@ -120,13 +135,13 @@ impl<'a> Reader<'a> {
 
 /// Appends a length-prefixed string. Panics if the string is longer than 65,535 bytes, but all callers
 /// enforce much lower limits.
-pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
+pub fn put_text(out: &mut Vec<u8>, text: &str) {
     put_count(out, text.len());
     out.extend_from_slice(text.as_bytes());
 }
 
 /// Appends an item count. Panics if the count exceeds 65,535, but all callers enforce lower limits.
-pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
+pub fn put_count(out: &mut Vec<u8>, count: usize) {
     let count = u16::try_from(count).expect("callers limit the length of lists and strings");
     out.extend_from_slice(&count.to_le_bytes());
 }
