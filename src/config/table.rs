@@ -212,7 +212,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" Node,
         "Interval between passes of the expiry sweeper, which frees the values of expired keys", ttl_sweep_interval_seconds, show,
         |text| integer_in_range(text, 1, 86_400)),
-    setting!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" Node,
+    setting!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" Cluster,
         "Minimum time for which a tombstone (the record of a deletion) is kept. A node that is down for \
          longer must rejoin with an empty store. Must be the same on all nodes",
         |config| config.tombstone_grace_seconds().to_string(),
@@ -227,7 +227,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("streaming-rate" "N" "a number of records per second from 1 to 1000000" Node,
         "Maximum number of records per second that this node sends and receives during rebalancing",
         streaming_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
-    plain!("replace-after" "SECONDS" "a number of seconds; 0 means never" Node,
+    plain!("replace-after" "SECONDS" "a number of seconds; 0 means never" Cluster,
         "How long a node may be down before it is removed from the cluster and the remaining nodes \
          re-replicate its data; 0 means never. Must be the same on all nodes",
         replace_after_seconds, show, seconds),
@@ -236,7 +236,7 @@ pub static SETTINGS: &[Setting] = &[
          tolerates a longer silence: with the default gossip-interval, 8 allows about 19 seconds without a \
          heartbeat, and 16 allows twice as long",
         phi_threshold, show, |text: &str| text.parse().ok().filter(|phi| (1.0..=64.0).contains(phi))),
-    plain!("gossip-interval" "MS" "a number of milliseconds from 10 to 60000" Node,
+    plain!("gossip-interval" "MS" "a number of milliseconds from 10 to 60000" Cluster,
         "Interval between gossip rounds; must be the same on all nodes", gossip_interval_ms, show,
         |text| integer_in_range(text, INTERVAL_MS_MIN, INTERVAL_MS_MAX)),
     plain!("client-mode" "MODE" "standalone or cluster" Node,
@@ -550,5 +550,12 @@ mod tests {
         set(&mut config, "port", "0");
         set(&mut config, "tls-port", "7003");
         assert_eq!((config.peer_port, config.http_port()), (17003, Some(8003)));
+    }
+
+    #[test]
+    fn config_set_cannot_make_nodes_disagree_on_a_setting_that_must_be_equal() {
+        for setting in SETTINGS.iter().filter(|setting| setting.help.contains("same on all nodes")) {
+            assert!(setting.scope != SettingScope::Node, "{}", setting.name);
+        }
     }
 }
