@@ -35,7 +35,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 /// This is half the actual size, because `Footprint::add_values` charges each byte twice.
 const WAIT_BYTES_PER_KEY: usize = 1_280;
 
-const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+/// The reply of a blocked command that `CLIENT UNBLOCK … ERROR` has ended.
+pub const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
 /// Makes one attempt to serve `request` without blocking, and returns `None` if there is nothing to read. If
 /// the command [needs a transaction](gyre_executor::needs_transaction), submits `request` to the executor.

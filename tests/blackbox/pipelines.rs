@@ -213,7 +213,13 @@ fn a_pipelined_push_to_a_job_queue_waits_for_the_earlier_writes_of_the_job_data(
 fn the_node_closes_the_connection_at_once_if_a_blocked_client_hangs_up() {
     let cluster = Cluster::start(1);
     let mut observer = cluster.client(0);
-    for line in ["BLPOP l 0.9", "BZPOPMIN z 0.9", "BLMOVE l m LEFT LEFT 0.9", "XREAD BLOCK 900 STREAMS s $"] {
+    for line in [
+        "BLPOP l 0.9",
+        "BZPOPMIN z 0.9",
+        "BLMOVE l m LEFT LEFT 0.9",
+        "XREAD BLOCK 900 STREAMS s $",
+        "WAIT 9 900",
+    ] {
         // The `SET` would run if the blocking command reached its timeout.
         let mut client = cluster.client(0);
         client.send_raw(&[line, "SET timed-out 1"].map(encode_line).concat()).unwrap();

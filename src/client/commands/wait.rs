@@ -14,6 +14,8 @@ use gyre_protocol::{OwnedArgs, Reply, parse_i64};
 use gyre_storage::FsyncPolicy;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::client::blocking::UNBLOCKED;
+use crate::client::registry::UnblockReason;
 use crate::client::rpc;
 use crate::client::state::{CommandContext, Connection};
 
@@ -32,7 +34,7 @@ pub async fn wait(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let required_acks = parse_i64(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let time_limit = parse_timeout(args.get(2))?;
     let ack_count =
-        wait_for_acknowledgments(cx, usize::try_from(required_acks).unwrap_or(0), time_limit).await;
+        wait_for_acknowledgments(cx, usize::try_from(required_acks).unwrap_or(0), time_limit).await?;
     Ok(Reply::count(ack_count))
 }
 
@@ -51,7 +53,7 @@ pub async fn waitaof(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let time_limit = parse_timeout(args.get(3))?;
     let replicas = match cx.node().config.load().appendfsync {
         FsyncPolicy::Always => {
-            wait_for_acknowledgments(cx, required_acks.saturating_add(1), time_limit).await.saturating_sub(1)
+            wait_for_acknowledgments(cx, required_acks.saturating_add(1), time_limit).await?.saturating_sub(1)
         }
         FsyncPolicy::EverySecond | FsyncPolicy::No => 0,
     };
@@ -70,35 +72,49 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 /// Counts the replicas that have acknowledged each write of this connection, and returns the lowest of these
 /// counts. Waits until the lowest count reaches `required_acks` or `time_limit` has passed, but never for
 /// longer than twice the request timeout, after which no more acknowledgments can arrive. If the connection
-/// has not written anything, returns the number of live replicas.
+/// has not written anything, returns the number of live replicas. `CLIENT UNBLOCK` or a disconnect ends the
+/// wait early.
 async fn wait_for_acknowledgments(
     cx: &CommandContext,
     required_acks: usize,
     time_limit: Option<Duration>,
-) -> usize {
+) -> Result<usize, CommandError> {
     // Return 0 at once in two cases. The first is a transaction that has written something, because its
     // writes are not replicated yet. The second is a script that was forwarded from another node, because the
     // receipts are stored in the client's connection, which is on that other node.
     let has_uncommitted_writes =
         cx.transaction().is_some_and(|txn| txn.write_set.borrow().written_keys().next().is_some());
-    let Some(connection) = cx.connection().filter(|_| !has_uncommitted_writes) else { return 0 };
+    let Some(connection) = cx.connection().filter(|_| !has_uncommitted_writes) else { return Ok(0) };
     let ack_timeout = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
     let deadline = Instant::now() + time_limit.unwrap_or(ack_timeout).min(ack_timeout);
     let lowest_ack_count =
         || connection.session.borrow().acknowledgments.min_acked().unwrap_or_else(|| live_replica_count(cx));
-    let _blocked_client_guard =
-        (lowest_ack_count() < required_acks).then(|| cx.shared().count_blocked_client());
     let ledgers = connection.session.borrow().acknowledgments.ledgers();
-    join_all(
-        ledgers
-            .into_iter()
-            .map(|ledger| timeout_at(deadline, poll_ledger(cx, &connection, ledger, required_acks))),
-    )
-    .await;
-    while lowest_ack_count() < required_acks && Instant::now() < deadline && !connection.is_closed() {
-        let _ = timeout_at(deadline, sleep(POLL_PAUSE_MAX)).await;
+    let acknowledged = async {
+        join_all(ledgers.into_iter().map(|ledger| poll_ledger(cx, &connection, ledger, required_acks))).await;
+        while lowest_ack_count() < required_acks {
+            sleep(POLL_PAUSE_MAX).await;
+        }
+    };
+    let unblocked = async {
+        if connection.has_disconnected() {
+            return Ok(UnblockReason::Disconnected);
+        }
+        let _blocked_client_guard = cx.shared().count_blocked_client();
+        let unblocked = connection.session.borrow().entry.mark_blocked();
+        connection.wake_reader();
+        unblocked.await
+    };
+    tokio::select! {
+        biased;
+        _ = timeout_at(deadline, acknowledged) => {}
+        reason = unblocked, if lowest_ack_count() < required_acks => match reason {
+            Ok(UnblockReason::Error) => return Err(UNBLOCKED),
+            Ok(UnblockReason::Disconnected) => connection.session.borrow_mut().start_closing(),
+            _ => {}
+        },
     }
-    lowest_ack_count()
+    Ok(lowest_ack_count())
 }
 
 /// Refreshes the receipts that `connection` has from `ledger`, until they show `required_acks`
