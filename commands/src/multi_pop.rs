@@ -25,20 +25,20 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::List.command("blpop", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::List, b"lpop"))))
         .flags("write noscript blocking").key_specs(&[keys(1, -2, 1, "RW access delete")])
-        .with(Traits::BARRIER).with(Traits::LATENCY_EXEMPT).events('l', |log| log.updated("lpop"))
+        .with(Traits::BARRIER).events('l', |log| log.updated("lpop"))
         .arguments("key... timeout:double").since("2.0.0")
         .complexity("O(K + log N) for K keys and a list of N elements")
         .summary("Like LPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value"),
     Group::List.command("brpop", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::List, b"rpop"))))
         .flags("write noscript blocking").key_specs(&[keys(1, -2, 1, "RW access delete")])
-        .with(Traits::BARRIER).with(Traits::LATENCY_EXEMPT).events('l', |log| log.updated("rpop"))
+        .with(Traits::BARRIER).events('l', |log| log.updated("rpop"))
         .arguments("key... timeout:double").since("2.0.0")
         .complexity("O(K + log N) for K keys and a list of N elements")
         .summary("Like RPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value"),
     Group::List.command("blmpop", -5, Handler::Keys(|cx, args| Box::pin(blocking_mpop(cx, args, LIST))))
         .flags("write blocking movablekeys").key_specs(&[counted_keys(2, "RW access delete")])
-        .with(Traits::BARRIER).with(Traits::LATENCY_EXEMPT)
+        .with(Traits::BARRIER)
         .events('l', |log| log.updated(if log.follows_keys(3, "LEFT") { "lpop" } else { "rpop" }))
         .arguments("timeout:double numkeys:integer key... where:<LEFT|RIGHT> [COUNT count:integer]")
         .since("7.0.0").complexity("O(K + M log N) for K keys, M elements removed and a list of N elements")
@@ -53,21 +53,21 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::SortedSet.command("bzpopmin", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::SortedSet, b"zpopmin"))))
         .flags("write noscript blocking fast").key_specs(&[keys(1, -2, 1, "RW access delete")])
-        .with(Traits::BARRIER).with(Traits::LATENCY_EXEMPT).events('z', |log| log.updated("zpopmin"))
+        .with(Traits::BARRIER).events('z', |log| log.updated("zpopmin"))
         .arguments("key... timeout:double").since("5.0.0")
         .complexity("O(K + log N) for K keys and a sorted set of N members")
         .summary("Like ZPOPMIN on the first non-empty key; if all are empty, wait until a client of any node adds a member"),
     Group::SortedSet.command("bzpopmax", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::SortedSet, b"zpopmax"))))
         .flags("write noscript blocking fast").key_specs(&[keys(1, -2, 1, "RW access delete")])
-        .with(Traits::BARRIER).with(Traits::LATENCY_EXEMPT).events('z', |log| log.updated("zpopmax"))
+        .with(Traits::BARRIER).events('z', |log| log.updated("zpopmax"))
         .arguments("key... timeout:double").since("5.0.0")
         .complexity("O(K + log N) for K keys and a sorted set of N members")
         .summary("Like ZPOPMAX on the first non-empty key; if all are empty, wait until a client of any node adds a member"),
     Group::SortedSet.command("bzmpop", -5,
         Handler::Keys(|cx, args| Box::pin(blocking_mpop(cx, args, SORTED_SET))))
         .flags("write blocking movablekeys").key_specs(&[counted_keys(2, "RW access delete")])
-        .with(Traits::BARRIER).with(Traits::LATENCY_EXEMPT)
+        .with(Traits::BARRIER)
         .events('z', |log| log.updated(if log.follows_keys(3, "MIN") { "zpopmin" } else { "zpopmax" }))
         .arguments("timeout:double numkeys:integer key... where:<MIN|MAX> [COUNT count:integer]")
         .since("7.0.0")

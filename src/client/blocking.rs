@@ -126,19 +126,23 @@ pub async fn wait(
                 None => Some(select_all(waits).await),
             }
         };
+        let wake_result = tokio::select! {
+            reason = &mut unblocked => Err(reason.ok()),
+            woken = wait => woken.ok_or(None),
+        };
+        // As in Redis, the slow log and the latency metrics exclude the time for which a command was blocked.
+        // A blocking command runs alone on its connection, so it is the oldest one.
+        if let Some(command) = connection.session.borrow_mut().pipeline.oldest_command() {
+            command.started_us = cx.worker().now().mono.0;
+        }
         // Holding these guards keeps the client's position in every wait queue during the retry. The retry
         // may pop from any of the keys, and a client that began to wait later must not be served before this
         // one.
-        let _wait_guards = tokio::select! {
-            reason = &mut unblocked => match reason {
-                Ok(UnblockReason::Error) => return Err(UNBLOCKED),
-                Ok(UnblockReason::Disconnected) => break,
-                _ => return Ok(None),
-            },
-            woken = wait => match woken {
-                Some(woken) => woken,
-                None => return Ok(None),
-            }
+        let _wait_guards = match wake_result {
+            Ok(guards) => guards,
+            Err(Some(UnblockReason::Error)) => return Err(UNBLOCKED),
+            Err(Some(UnblockReason::Disconnected)) => break,
+            Err(_) => return Ok(None),
         };
         if is_ending() {
             break;

@@ -375,13 +375,16 @@ impl Pipeline {
             })
     }
 
+    /// The oldest command in flight.
+    pub fn oldest_command(&mut self) -> Option<&mut PendingCommand> {
+        self.reply_slots.front_mut()?.pending.as_mut()
+    }
+
     /// Whether a command with [`Access::Barrier`] is in flight. A barrier runs alone, so it can only be the
     /// oldest command.
     pub fn has_barrier(&self) -> bool {
-        self.reply_slots
-            .front()
-            .and_then(|slot| slot.pending.as_ref())
-            .is_some_and(|oldest| oldest.access == Access::Barrier)
+        let oldest = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
+        oldest.is_some_and(|oldest| oldest.access == Access::Barrier)
     }
 
     /// Whether `command`, which can [wake another client](Traits::SIGNALS), may start now. It waits for
@@ -448,9 +451,8 @@ impl Pipeline {
         now: UnixMillis,
     ) -> Option<(&'static CommandSpec, u64)> {
         // If a long string is the next reply to send, queue it without copying it.
-        let oldest_command = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
         if sequence == self.head_sequence
-            && oldest_command.is_some_and(|oldest_command| !oldest_command.is_suppressed)
+            && self.oldest_command().is_some_and(|oldest_command| !oldest_command.is_suppressed)
             && let Some(string) = long_string(record, now)
         {
             let length = string.len();

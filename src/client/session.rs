@@ -222,7 +222,7 @@ impl Session {
                 Some(ServerCommand::Spublish) => self.publish(command, args, SubscriptionKind::Shard, tick),
                 _ => self.start_handler(command, args, tick),
             },
-            Err(error) => self.reply_now(command, &error.into(), tick),
+            Err(error) => self.reply_now(command, args, &error.into(), tick),
         }
     }
 
@@ -242,7 +242,7 @@ impl Session {
             && let Some(count) =
                 channels::try_publish(tick, &self.connections.shared, (kind, args.arg(1)), args.arg(2))
         {
-            return self.reply_now(command, &gyre_commands::args::number(count), tick);
+            return self.reply_now(command, args, &gyre_commands::args::number(count), tick);
         }
         self.start_task(command, args, tick)
     }
@@ -341,6 +341,7 @@ impl Session {
             client: &self.entry,
             now: tick.now,
         };
+        let started_at = tick.worker.now().mono;
         let reply = run(&mut cx, args).unwrap_or_else(Reply::from);
         if was_subscriber && !self.settings.is_subscriber() {
             // Only RESET ends a client's subscriptions in this way, without running as a task.
@@ -355,11 +356,8 @@ impl Session {
             (self.queue.watched, self.queue.watched_memory, self.queue.watched_names) = Default::default();
         }
         self.entry.publish_settings(&self.settings);
-        self.mark_command_started(command, tick);
-        self.record_metrics(command, tick.now.mono.0, tick);
-        if let Reply::Error(text) = &reply {
-            self.count_failure(command, text);
-        }
+        let duration_us = tick.worker.now().mono.0.saturating_sub(started_at.0);
+        self.record_immediate_reply(command, args, &reply, duration_us, tick);
         // The commands `CLIENT REPLY OFF` and `CLIENT REPLY SKIP` get no reply themselves.
         match self.settings.reply_mode {
             ReplyMode::On => {
@@ -378,14 +376,11 @@ impl Session {
     pub(super) fn reply_now(
         &mut self,
         command: &'static CommandSpec,
+        args: Args<'_>,
         reply: &Reply,
         tick: &Tick<'_>,
     ) -> Dispatch {
-        self.mark_command_started(command, tick);
-        self.record_metrics(command, tick.now.mono.0, tick);
-        if let Reply::Error(text) = reply {
-            self.count_failure(command, text);
-        }
+        self.record_immediate_reply(command, args, reply, 0, tick);
         let resp = self.settings.resp;
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
@@ -405,7 +400,14 @@ impl Session {
     ) -> u32 {
         self.mark_command_started(command, tick);
         let is_suppressed = self.settings.take_reply_suppression();
-        self.arguments.push(self.pipeline.next_sequence(), args);
+        let sequence = self.pipeline.next_sequence();
+        if self.settings.multi.is_some() && command.is(ServerCommand::Exec) {
+            // As in Redis, the slow log shows the commands of a transaction instead of its `EXEC`.
+            let commands = self.queue.transaction.commands().iter().take(slowlog::EXEC_COMMANDS_MAX);
+            commands.for_each(|(_, arguments)| self.arguments.push(sequence, arguments.args()));
+        } else {
+            self.arguments.push(sequence, args);
+        }
         self.pipeline.begin(PendingCommand {
             key_hash,
             access,

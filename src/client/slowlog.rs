@@ -17,6 +17,8 @@ use crate::config::Config;
 const ARGUMENTS_MAX: usize = 32;
 /// The maximum number of bytes that are logged for one argument. Redis has the same limit.
 const ARGUMENT_BYTES_MAX: usize = 128;
+/// The maximum number of commands that are logged for one slow `EXEC`.
+pub const EXEC_COMMANDS_MAX: usize = 16;
 /// [`ArgumentQueue`] frees buffers that are larger than this when it becomes empty.
 const IDLE_QUEUE_BYTES_MAX: usize = 32 << 10;
 /// The placeholder for a credential, such as a password.
@@ -118,22 +120,18 @@ impl ArgumentQueue {
         self.commands.push_back(QueuedCommand { sequence, argument_count: args.len(), prefix_bytes });
     }
 
-    /// The [shortened](shorten_arguments) arguments of the command with the number `sequence`, if it is queued.
-    pub fn get(&mut self, sequence: u32) -> Option<Vec<Vec<u8>>> {
-        let (mut lengths_before, mut bytes_before) = (0, 0);
-        for command in &self.commands {
-            let count = retained_count(command.argument_count);
-            if command.sequence == sequence {
-                let mut bytes = self.prefixes.make_contiguous().get(bytes_before..)?;
-                let lengths = self.lengths.range(lengths_before..).take(count);
-                let retained = lengths
-                    .filter_map(|&length| Some((bytes.split_off(..length.min(ARGUMENT_BYTES_MAX))?, length)));
-                return Some(render_arguments(retained, command.argument_count));
-            }
-            lengths_before += count;
-            bytes_before += command.prefix_bytes;
-        }
-        None
+    /// The [shortened](shorten_arguments) arguments of each command that is queued under `sequence`.
+    pub fn get(&mut self, sequence: u32) -> impl Iterator<Item = Vec<Vec<u8>>> {
+        let (mut prefixes, mut lengths) =
+            (&*self.prefixes.make_contiguous(), &*self.lengths.make_contiguous());
+        self.commands.iter().filter_map(move |command| {
+            let mut bytes = prefixes.split_off(..command.prefix_bytes)?;
+            let retained = lengths
+                .split_off(..retained_count(command.argument_count))?
+                .iter()
+                .filter_map(|&length| Some((bytes.split_off(..length.min(ARGUMENT_BYTES_MAX))?, length)));
+            (command.sequence == sequence).then(|| render_arguments(retained, command.argument_count))
+        })
     }
 
     /// Removes the oldest commands, up to the first whose sequence number satisfies `is_needed`.
@@ -286,8 +284,8 @@ mod tests {
         for (sequence, command) in (0..100).zip(commands.iter().cycle()) {
             queue.push(sequence, command.args());
             queue.discard_until(|queued| queued + 2 >= sequence);
-            assert_eq!(queue.get(sequence), Some(shorten_arguments(command.from(0))));
-            assert_eq!(queue.get(sequence.wrapping_sub(3)), None);
+            assert_eq!(queue.get(sequence).next(), Some(shorten_arguments(command.from(0))));
+            assert_eq!(queue.get(sequence.wrapping_sub(3)).next(), None);
         }
     }
 

@@ -38,12 +38,13 @@ fn the_overview_shows_the_activity_of_other_nodes_and_lists_down_nodes() {
 #[test]
 fn the_gyre_all_command_runs_a_permitted_command_on_every_node() {
     let mut cluster = start_cluster();
-    cluster.client(1).run("STRLEN slow");
+    // As in Redis, `SLOWLOG RESET` is itself the first entry of the new log.
+    cluster.client(1).pipeline(&["SLOWLOG RESET", "STRLEN slow"].map(String::from));
     cluster.nodes[2].kill();
     let mut client = cluster.client(0);
     eventually_equals(
         "each node reports its own slow log",
-        &[Reply::Integer(0), Reply::Integer(1), Reply::Null],
+        &[Reply::Integer(1), Reply::Integer(2), Reply::Null],
         || {
             client.run("SLOWLOG RESET");
             let replies_by_node = client.run("GYRE ALL SLOWLOG LEN");
@@ -112,8 +113,23 @@ fn client_list_shows_buffers_and_queued_commands() {
 fn the_slow_log_shows_the_arguments_of_every_kind_of_command() {
     let cluster = start_cluster();
     let mut client = cluster.client(0);
-    let lines = ["SET k v", "GET k", "INCRBY n 2", "LPUSH l a", "LPUSH l b", "LLEN l", "MSET a 1 b 2"];
+    let lines = [
+        "SET k v",
+        "GET k",
+        "INCRBY n 2",
+        "LPUSH l a",
+        "LPUSH l b",
+        "LLEN l",
+        "MSET a 1 b 2",
+        "BLPOP l 0",
+        "ECHO a",
+        "PUBLISH c m",
+        "MULTI",
+        "HSET h a b",
+        "INCR n",
+    ];
     client.pipeline(&lines.map(String::from));
+    client.run("EXEC");
     let line_of =
         |entry: Reply| Vec::from_iter(entry.array().remove(3).array().into_iter().map(Reply::text)).join(" ");
     let logged: Vec<String> = client.run("SLOWLOG GET 100").array().into_iter().map(line_of).collect();
@@ -131,4 +147,12 @@ fn every_kind_of_command_counts_its_errors() {
         client.run(line);
         assert_eq!(client.info("errorstats", "errorstat_WRONGTYPE"), format!("count={count}"), "{line}");
     }
+}
+
+#[test]
+fn the_slow_log_excludes_the_time_for_which_a_command_was_blocked() {
+    let cluster = Cluster::start_with(1, &["--slowlog-log-slower-than", "1900000"]);
+    let mut client = cluster.client(0);
+    client.pipeline(&["SLOWLOG RESET", "BLPOP l 2", "XREAD BLOCK 2000 STREAMS s $"].map(String::from));
+    assert_eq!(client.run("SLOWLOG GET").array(), []);
 }

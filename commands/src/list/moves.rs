@@ -31,7 +31,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Transfer one value atomically from the source's tail to the destination's head"),
     Group::List.command("blmove", 6, Handler::Keys(|cx, args| Box::pin(blocking_move(cx, args, lmove))))
         .flags("write denyoom noscript blocking")
-        .key_specs(&[key("RW access delete"), keys(2, 0, 1, "RW insert")]).with(Traits::LATENCY_EXEMPT)
+        .key_specs(&[key("RW access delete"), keys(2, 0, 1, "RW insert")])
         .with(Traits::MULTI_STEP)
         .events('l', |log| log.element_moved(log.arg_is(3, "LEFT"), log.arg_is(4, "LEFT")))
         .arguments("source:key destination:key wherefrom:<LEFT|RIGHT> whereto:<LEFT|RIGHT> timeout:double")
@@ -40,7 +40,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::List.command("brpoplpush", 4,
         Handler::Keys(|cx, args| Box::pin(blocking_move(cx, args, rpoplpush))))
         .flags("write denyoom noscript blocking")
-        .key_specs(&[key("RW access delete"), keys(2, 0, 1, "RW insert")]).with(Traits::LATENCY_EXEMPT)
+        .key_specs(&[key("RW access delete"), keys(2, 0, 1, "RW insert")])
         .with(Traits::MULTI_STEP).events('l', |log| log.element_moved(false, true))
         .arguments("source:key destination:key timeout:double").since("2.2.0")
         .complexity("O(log N) for N elements in the longer list")

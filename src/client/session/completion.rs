@@ -10,7 +10,7 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
 use gyre_commands::{CommandError, CommandSpec, Traits, execute};
-use gyre_protocol::{Reply, Resp, Writer};
+use gyre_protocol::{Args, Reply, Resp, Writer};
 use gyre_storage::{KeyRef, Record};
 
 use crate::client::context::outcome_error;
@@ -226,32 +226,49 @@ impl Session {
 
     /// Records the command with the number `sequence` in the metrics and, if it was slow, in the slow log.
     fn record_completion(&mut self, sequence: u32, command: &CommandSpec, started_us: u64, tick: &Tick<'_>) {
-        let duration_us = self.record_metrics(command, started_us, tick);
-        if slowlog::is_slow(tick.config, duration_us) && !command.has(Traits::LATENCY_EXEMPT) {
-            self.add_to_slow_log(sequence, duration_us, tick);
+        let duration_us = tick.now.mono.0.saturating_sub(started_us);
+        if self.record_metrics(command, duration_us, tick) {
+            let entries = Vec::from_iter(self.arguments.get(sequence));
+            entries.into_iter().for_each(|args| self.add_to_slow_log(args, duration_us, tick));
         }
         self.arguments.discard_until(|sequence| self.pipeline.is_reply_pending(sequence));
     }
 
-    /// Records a completed command in the metrics, and returns its duration in microseconds.
-    pub(super) fn record_metrics(&self, command: &CommandSpec, started_us: u64, tick: &Tick<'_>) -> u64 {
-        let duration_us = tick.now.mono.0.saturating_sub(started_us);
+    /// Like `record_completion`, for a command that has returned `reply` without entering the pipeline.
+    pub(super) fn record_immediate_reply(
+        &self,
+        command: &'static CommandSpec,
+        args: Args<'_>,
+        reply: &Reply,
+        duration_us: u64,
+        tick: &Tick<'_>,
+    ) {
+        self.mark_command_started(command, tick);
+        if self.record_metrics(command, duration_us, tick) {
+            self.add_to_slow_log(slowlog::shorten_arguments(args.iter()), duration_us, tick);
+        }
+        if let Reply::Error(text) = reply {
+            self.count_failure(command, text);
+        }
+    }
+
+    /// Records a completed command in the metrics, and returns whether it belongs in the slow log.
+    fn record_metrics(&self, command: &CommandSpec, duration_us: u64, tick: &Tick<'_>) -> bool {
         self.connections.metrics.record(command, duration_us);
         let threshold_ms = tick.config.latency_monitor_threshold_ms;
         let latency = &self.connections.shared.metrics.latency;
         latency.record(threshold_ms, "command", duration_us, tick.now.wall.0 / 1_000);
-        duration_us
+        slowlog::is_slow(tick.config, duration_us) && !command.has(Traits::LATENCY_EXEMPT)
     }
 
     /// Counts a command that returned the error `text`.
-    pub(super) fn count_failure(&self, command: &CommandSpec, text: &str) {
+    fn count_failure(&self, command: &CommandSpec, text: &str) {
         self.connections.metrics.count_failed(command);
         self.connections.shared.metrics.count_error(text);
     }
 
     #[cold]
-    fn add_to_slow_log(&mut self, sequence: u32, duration_us: u64, tick: &Tick<'_>) {
-        let args = self.arguments.get(sequence).expect("the arguments are kept until the command completes");
+    fn add_to_slow_log(&self, args: Vec<Vec<u8>>, duration_us: u64, tick: &Tick<'_>) {
         let (entries_max, unix_seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
         let (address, name) = (self.entry.address, &self.settings.name);
         self.connections.shared.slowlog.record(entries_max, duration_us, unix_seconds, args, address, name);

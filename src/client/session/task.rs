@@ -58,12 +58,12 @@ impl Session {
         {
             return Dispatch::MustWait;
         }
+        let sequence = self.begin(command, args, key_hash, access, ReplyShape::Transaction, tick);
         let transaction = if command.is(ServerCommand::Exec) {
             self.end_multi().expect("the plan has checked that MULTI is open").1
         } else {
             Transaction::of(command, args.to_owned())
         };
-        let sequence = self.begin(command, args, key_hash, access, ReplyShape::Transaction, tick);
         let open = self.open_request.get_or_insert_with(|| OpenRequest {
             cx: CommandContext::new(
                 Rc::clone(tick.worker),
