@@ -445,10 +445,13 @@ impl Session {
     /// reported later, when it finally starts.
     #[inline]
     fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
+        let is_monitored = self.connections.shared.monitors.is_active.load(Ordering::Relaxed);
+        // Wait for earlier transactions, so that the calls of a script appear before the next request.
+        if is_monitored && !self.pipeline.may_start(0, Access::Read) {
+            return Dispatch::MustWait;
+        }
         let dispatch = self.dispatch(args, tick);
-        if self.connections.shared.monitors.is_active.load(Ordering::Relaxed)
-            && matches!(dispatch, Dispatch::Handled)
-        {
+        if is_monitored && matches!(dispatch, Dispatch::Handled) {
             self.send_to_monitors(args, tick.now.mono);
         }
         dispatch

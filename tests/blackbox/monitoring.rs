@@ -156,3 +156,13 @@ fn the_slow_log_excludes_the_time_for_which_a_command_was_blocked() {
     client.pipeline(&["SLOWLOG RESET", "BLPOP l 2", "XREAD BLOCK 2000 STREAMS s $"].map(String::from));
     assert_eq!(client.run("SLOWLOG GET").array(), []);
 }
+
+#[test]
+fn monitor_shows_the_calls_of_a_pipelined_script_before_the_next_script() {
+    let cluster = Cluster::start(1);
+    let mut monitor = cluster.client(0);
+    assert_eq!(monitor.run("MONITOR"), Reply::ok());
+    cluster.client(0).pipeline(&vec!["EVAL redis.call('INCR',KEYS[1]) 1 n".to_owned(); 2]);
+    let lines = [(); 4].map(|()| monitor.receive().unwrap().text());
+    assert_eq!(lines.each_ref().map(|line| line.contains("lua]")), [false, true, false, true], "{lines:?}");
+}
