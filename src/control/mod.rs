@@ -173,7 +173,6 @@ fn control_context(worker: &Worker) -> ControlContext {
         wall_us: wall_us(),
         settings: control_settings(&node.config.load()),
         incarnation: node.incarnation(),
-        client_count: node.client_count.load(Ordering::Relaxed) as u64,
         are_keys_tracked: node.are_keys_tracked(),
         do_workers_have_same_peers: node.peers.all_workers_have_same_peers(),
         is_stopping: node.is_stopping.load(Ordering::Acquire),

@@ -105,8 +105,6 @@ pub struct ControlContext {
     pub settings: ControlSettings,
     /// This process's incarnation number. It can increase while the process runs ([`crate::incarnation`]).
     pub incarnation: u64,
-    /// Number of connected clients.
-    pub client_count: u64,
     /// Whether any client uses client-side caching.
     pub are_keys_tracked: bool,
     /// Whether all of this node's workers have links to the same set of peers.

@@ -222,22 +222,16 @@ impl Control {
         self.on_peer_changed(context, peer, effects);
     }
 
-    /// This node's own gossip state; `None` if this node is not a member. The field `load` is the number of
-    /// connected clients. The field `topology_fingerprint` is a placeholder that [`Gossip`] overwrites.
+    /// This node's own gossip state; `None` if this node is not a member. The field `topology_fingerprint` is
+    /// a placeholder that [`Gossip`] overwrites.
     fn node_state(&self, context: &ControlContext) -> Option<NodeState> {
-        let member = self.topology.as_ref()?.members.get(&self.options.node)?.clone();
+        self.topology.as_ref()?.members.get(&self.options.node)?;
         let oldest_hint = self.store.hint_stats().iter().map(|stats| stats.oldest_missed_hlc.millis()).min();
         Some(NodeState {
             is_stopping: context.is_stopping,
             store_health: StoreHealth::of(&self.store),
             is_incomplete: self.store.corruption_stats().incomplete_slots > 0,
-            client_addr: member.client_addr,
-            peer_addr: member.peer_addr,
-            rack: member.rack,
-            weight: member.vnodes,
             topology_fingerprint: TopologyFingerprint::default(),
-            build: member.build,
-            load: context.client_count,
             oldest_hint_at: oldest_hint.map(gyre_storage::UnixMillis),
             hint_targets: self.hint_targets.clone(),
             retention_floor: self.known_retention_floor(),

@@ -43,7 +43,6 @@ fn context(now_ms: u64, settings: ControlSettings) -> ControlContext {
         wall_us,
         settings,
         incarnation: 1,
-        client_count: 0,
         are_keys_tracked: false,
         do_workers_have_same_peers: true,
         is_stopping: false,

@@ -1,6 +1,6 @@
 //! Versioned gossip entries: one node's state as other nodes store it.
 //!
-//! An *entry* is one item of a node's state, such as its address. Only that node writes its entries. It
+//! An *entry* is one item of a node's state, such as its health. Only that node writes its entries. It
 //! numbers its updates within each incarnation (one run of its process), and the *version* of an entry is the
 //! number of the update that wrote it. A peer therefore only needs to report the highest version that it has
 //! received: the entries that it lacks are exactly those with a higher version. This is Scuttlebutt
@@ -23,7 +23,7 @@ pub const ENTRIES_TOTAL_BYTES_MAX: usize = 2_048;
 /// One versioned item of a node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipEntry {
-    /// Which item of the state this is, such as the address or the rack. A node has one entry of each kind.
+    /// Which item of the state this is, such as the store's health. A node has one entry of each kind.
     pub kind: u8,
     /// The number of the update that wrote this entry, starting at 1.
     pub version: u64,

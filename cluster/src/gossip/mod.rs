@@ -25,8 +25,8 @@
 //! is split into *pages*, and each SYN carries the next page, round-robin. Each exchange then reconciles part
 //! of the membership, so with five pages, for example, a member's heartbeat is included in every fifth SYN.
 //!
-//! *Urgent* updates, such as a member's restart or shutdown, or a change of its address, rack, weight or Gyre
-//! version, do not wait until the page with that member is sent. For [`PIGGYBACK_ROUNDS`] rounds after
+//! *Urgent* updates, such as a member's restart or shutdown, or a change of its store's health or its expiry
+//! votes, do not wait until the page with that member is sent. For [`PIGGYBACK_ROUNDS`] rounds after
 //! learning of such an update, a node piggybacks the member's digest on every SYN.
 //!
 //! # Failure detection
@@ -72,7 +72,7 @@ use crate::topology::Topology;
 /// assumed to have been paused. Failure detection is then suspended for this many intervals: 5 s by default,
 /// as in Cassandra.
 pub const PAUSE_INTERVALS: u64 = 5;
-/// Entries that change often, such as the load (the number of clients) and the age of the oldest hint, are
+/// Entries that change often, such as the retention floor and the age of the oldest hint, are
 /// published *lazily*: only once in this many intervals.
 pub const LAZY_PUBLISH_INTERVALS: u64 = 60;
 /// Number of rounds for which an urgent update is piggybacked on every SYN.
@@ -168,7 +168,7 @@ impl Gossip {
     /// Updates this node's published state. The field [`NodeState::topology_fingerprint`] is ignored, because
     /// it is set by [`Gossip::set_topology`].
     ///
-    /// The load and the age of the oldest hint are published lazily, every [`LAZY_PUBLISH_INTERVALS`]
+    /// The retention floor and the oldest hint's age are published lazily, every [`LAZY_PUBLISH_INTERVALS`]
     /// intervals, as are a few other values that change often. All other changes are published immediately.
     pub fn set_node_state(&mut self, now: MonoMicros, node_state: NodeState) {
         self.node_state = node_state;

@@ -7,22 +7,16 @@ use super::entry::{GossipEntries, GossipEntry};
 use super::hint_targets::HintTargetSet;
 use crate::node::NodeId;
 use crate::tombstone_gc::member_expiry::{ExpiryVote, VOTES_MAX};
-use crate::topology::{Endpoint, LABEL_BYTES_MAX, Topology};
+use crate::topology::Topology;
 use crate::transition::TransitionProgress;
-use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
+use crate::wire::{Malformed, Reader, put_count, put_option};
 
 /// Entry kinds. The numbers are never reused. A node always publishes an entry of each kind listed here. It
 /// also relays entries of kinds that are not listed here, which nodes that run a newer version of Gyre may
 /// publish.
 mod kind {
     pub(super) const IS_STOPPING: u8 = 1;
-    pub(super) const CLIENT_ADDR: u8 = 2;
-    pub(super) const PEER_ADDR: u8 = 3;
-    pub(super) const RACK: u8 = 4;
-    pub(super) const WEIGHT: u8 = 5;
     pub(super) const TOPOLOGY: u8 = 6;
-    pub(super) const BUILD: u8 = 7;
-    pub(super) const LOAD: u8 = 8;
     pub(super) const OLDEST_HINT: u8 = 9;
     pub(super) const RETENTION_FLOOR: u8 = 10;
     pub(super) const STORE_HEALTH: u8 = 11;
@@ -85,23 +79,11 @@ pub struct NodeState {
     /// Whether the node may have lost data. If so, its store rejects reads of the affected slots until
     /// anti-entropy has completed.
     pub is_incomplete: bool,
-    /// The address to which Redis clients connect.
-    pub client_addr: Endpoint,
-    /// The address to which other nodes connect.
-    pub peer_addr: Endpoint,
-    /// The node's failure domain.
-    pub rack: Option<String>,
-    /// The node's weight on the ring, in vnodes.
-    pub weight: u32,
     /// The fingerprint of the node's topology. [`Gossip`](super::Gossip) sets this field for the local node.
     pub topology_fingerprint: TopologyFingerprint,
-    /// The version of Gyre that the node runs.
-    pub build: String,
-    /// The node's load: its number of connected clients. It is published *lazily*, that is, only once every
-    /// [`LAZY_PUBLISH_INTERVALS`](super::LAZY_PUBLISH_INTERVALS) gossip intervals.
-    pub load: u64,
     /// When the node's oldest hint was stored. A change between `None` and `Some` is published immediately,
-    /// whereas a change of the time is published lazily.
+    /// whereas a change of the time is published *lazily*, that is, only once every
+    /// [`LAZY_PUBLISH_INTERVALS`](super::LAZY_PUBLISH_INTERVALS) gossip intervals.
     pub oldest_hint_at: Option<UnixMillis>,
     /// The peers for which the node holds hints.
     pub hint_targets: HintTargetSet,
@@ -120,19 +102,8 @@ pub struct NodeState {
 
 impl NodeState {
     /// The encoded entry values, sorted by kind.
-    pub(super) fn encode_values(&self) -> [(u8, Vec<u8>); 15] {
-        let endpoint = |endpoint: &Endpoint| {
-            let mut out = Vec::new();
-            endpoint.encode(&mut out);
-            out
-        };
-        let text = |text: &str| {
-            let mut out = Vec::new();
-            put_text(&mut out, text);
-            out
-        };
-        let (mut rack, mut topology_fingerprint, mut oldest_hint_at) = (Vec::new(), Vec::new(), Vec::new());
-        put_option(&mut rack, self.rack.as_deref(), put_text);
+    pub(super) fn encode_values(&self) -> [(u8, Vec<u8>); 9] {
+        let (mut topology_fingerprint, mut oldest_hint_at) = (Vec::new(), Vec::new());
         topology_fingerprint.extend_from_slice(&self.topology_fingerprint.epoch.to_le_bytes());
         topology_fingerprint.extend_from_slice(&self.topology_fingerprint.digest.to_le_bytes());
         put_option(&mut oldest_hint_at, self.oldest_hint_at, |out, at| {
@@ -165,13 +136,7 @@ impl NodeState {
         };
         [
             (kind::IS_STOPPING, vec![u8::from(self.is_stopping)]),
-            (kind::CLIENT_ADDR, endpoint(&self.client_addr)),
-            (kind::PEER_ADDR, endpoint(&self.peer_addr)),
-            (kind::RACK, rack),
-            (kind::WEIGHT, self.weight.to_le_bytes().to_vec()),
             (kind::TOPOLOGY, topology_fingerprint),
-            (kind::BUILD, text(&self.build)),
-            (kind::LOAD, self.load.to_le_bytes().to_vec()),
             (kind::OLDEST_HINT, oldest_hint_at),
             (kind::RETENTION_FLOOR, retention_floor),
             (kind::STORE_HEALTH, vec![store_health]),
@@ -196,13 +161,7 @@ impl NodeState {
             is_stopping: read(entries, kind::IS_STOPPING, read_flag)?,
             store_health: store_health(entries),
             is_incomplete: read(entries, kind::IS_INCOMPLETE, read_flag)?,
-            client_addr: read(entries, kind::CLIENT_ADDR, Endpoint::decode)?,
-            peer_addr: read(entries, kind::PEER_ADDR, Endpoint::decode)?,
-            rack: read(entries, kind::RACK, read_rack)?,
-            weight: read(entries, kind::WEIGHT, Reader::u32)?,
             topology_fingerprint: read(entries, kind::TOPOLOGY, read_fingerprint)?,
-            build: read(entries, kind::BUILD, read_label)?,
-            load: read(entries, kind::LOAD, Reader::u64)?,
             oldest_hint_at: read(entries, kind::OLDEST_HINT, read_oldest_hint)?,
             // Older versions of Gyre do not publish this entry.
             hint_targets: hint_targets(entries).unwrap_or_default(),
@@ -236,7 +195,7 @@ pub(super) fn hint_targets(entries: &GossipEntries) -> Option<HintTargetSet> {
 /// nodes.
 pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
     match kind {
-        kind::LOAD | kind::RETENTION_FLOOR => true,
+        kind::RETENTION_FLOOR => true,
         // The first byte tells whether the node has any hints. Only a change of that byte is published
         // immediately.
         kind::OLDEST_HINT => old.first() == new.first(),
@@ -249,7 +208,7 @@ pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
 /// the changed member in the gossip digest of every exchange that it starts during the next
 /// [`PIGGYBACK_ROUNDS`](super::PIGGYBACK_ROUNDS) rounds, even if the digest is too small to list all members.
 pub(super) fn is_urgent(kind: u8) -> bool {
-    !matches!(kind, kind::LOAD | kind::OLDEST_HINT | kind::RETENTION_FLOOR | kind::TOPOLOGY)
+    !matches!(kind, kind::OLDEST_HINT | kind::RETENTION_FLOOR | kind::TOPOLOGY)
 }
 
 /// Rejects an entry of a known kind whose value is malformed.
@@ -257,12 +216,7 @@ pub(super) fn validate(entry: &GossipEntry) -> Result<(), Malformed> {
     let mut reader = Reader::new(&entry.value);
     match entry.kind {
         kind::IS_STOPPING => read_flag(&mut reader).map(|_| ())?,
-        kind::CLIENT_ADDR | kind::PEER_ADDR => Endpoint::decode(&mut reader).map(|_| ())?,
-        kind::RACK => read_rack(&mut reader).map(|_| ())?,
-        kind::WEIGHT => reader.u32().map(|_| ())?,
         kind::TOPOLOGY => read_fingerprint(&mut reader).map(|_| ())?,
-        kind::BUILD => read_label(&mut reader).map(|_| ())?,
-        kind::LOAD => reader.u64().map(|_| ())?,
         kind::OLDEST_HINT => read_oldest_hint(&mut reader).map(|_| ())?,
         kind::RETENTION_FLOOR => read_retention_floor(&mut reader).map(|_| ())?,
         kind::STORE_HEALTH => read_store_health(&mut reader).map(|_| ())?,
@@ -290,14 +244,6 @@ fn read_store_health(reader: &mut Reader<'_>) -> Result<StoreHealth, Malformed> 
         2 => Ok(StoreHealth::Failed),
         _ => Err(Malformed),
     }
-}
-
-fn read_label(reader: &mut Reader<'_>) -> Result<String, Malformed> {
-    reader.text(LABEL_BYTES_MAX)
-}
-
-fn read_rack(reader: &mut Reader<'_>) -> Result<Option<String>, Malformed> {
-    reader.option(read_label)
 }
 
 fn read_fingerprint(reader: &mut Reader<'_>) -> Result<TopologyFingerprint, Malformed> {

@@ -7,9 +7,10 @@ mod properties;
 
 use super::*;
 use crate::ring::VNODES_DEFAULT;
+use crate::tombstone_gc::member_expiry::ExpiryVote;
 use crate::topology::{Directive, Endpoint, Member};
 use crate::transition::TransitionProgress;
-use gyre_storage::UnixMillis;
+use gyre_storage::{Hlc, UnixMillis};
 
 const START: MonoMicros = MonoMicros(1_000_000_000);
 
@@ -33,20 +34,19 @@ fn topology(ids: impl IntoIterator<Item = u64>) -> Topology {
     Topology::bootstrap(7, "test", 3, members)
 }
 
+/// Expiry votes that differ for each `number`.
+fn votes(number: u64) -> Vec<ExpiryVote> {
+    vec![ExpiryVote { member: id(99), incarnation: number }]
+}
+
 fn node_state(raw_id: u64) -> NodeState {
     NodeState {
         is_stopping: false,
-        client_addr: Endpoint::new(format!("node-{raw_id}"), 6379),
-        peer_addr: Endpoint::new(format!("node-{raw_id}"), 16379),
-        rack: raw_id.is_multiple_of(2).then(|| "r1".to_owned()),
-        weight: 150,
         topology_fingerprint: TopologyFingerprint::default(),
-        build: "0.1.0".into(),
-        load: 0,
         oldest_hint_at: None,
         hint_targets: HintTargetSet::default(),
         retention_floor: None,
-        expiry_votes: Vec::new(),
+        expiry_votes: votes(raw_id),
         store_health: StoreHealth::Healthy,
         is_incomplete: false,
         progress: TransitionProgress::default(),
@@ -207,38 +207,44 @@ fn an_exchange_without_changes_sends_no_deltas_and_no_ack2() {
 fn only_the_changed_entry_is_sent() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 0, 1, START);
-    nodes[0].set_node_state(START, NodeState { build: "0.2.0".into(), ..node_state(1) });
+    nodes[0].set_node_state(START, NodeState { expiry_votes: votes(7), ..node_state(1) });
     let syn = nodes[1].build_syn();
     let (ack, _) = deliver(&mut nodes[0], id(2), &syn, START);
     let ack = ack.unwrap();
     assert_eq!(ack.deltas.len(), 1);
     assert_eq!(ack.deltas[0].entries.len(), 1);
     deliver(&mut nodes[1], id(1), &ack, START);
-    assert_eq!(nodes[1].peer(id(1), START).unwrap().node_state.unwrap().build, "0.2.0");
+    assert_eq!(nodes[1].peer(id(1), START).unwrap().node_state.unwrap().expiry_votes, votes(7));
 }
 
 #[test]
-fn a_load_change_is_published_with_a_delay_but_the_existence_of_hints_is_published_immediately() {
+fn a_retention_floor_is_published_with_a_delay_but_the_existence_of_hints_is_published_immediately() {
     let mut nodes = nodes(1);
     let version = |gossip: &Gossip| gossip.members.own().entries.version();
     let old_version = version(&nodes[0]);
-    nodes[0].set_node_state(at(1_000), NodeState { load: 5, ..node_state(1) });
+    nodes[0].set_node_state(at(1_000), NodeState { retention_floor: Some(Hlc(5)), ..node_state(1) });
     assert_eq!(version(&nodes[0]), old_version);
     nodes[0].set_node_state(
         at(2_000),
-        NodeState { load: 6, oldest_hint_at: Some(UnixMillis(9)), ..node_state(1) },
+        NodeState { retention_floor: Some(Hlc(6)), oldest_hint_at: Some(UnixMillis(9)), ..node_state(1) },
     );
     assert_eq!(version(&nodes[0]), old_version + 1);
     let published = |gossip: &Gossip| gossip.peer(id(1), START).unwrap().node_state.unwrap();
-    assert_eq!((published(&nodes[0]).load, published(&nodes[0]).oldest_hint_at), (0, Some(UnixMillis(9))));
+    assert_eq!(
+        (published(&nodes[0]).retention_floor, published(&nodes[0]).oldest_hint_at),
+        (None, Some(UnixMillis(9)))
+    );
     nodes[0].set_node_state(
         at(3_000),
-        NodeState { load: 7, oldest_hint_at: Some(UnixMillis(11)), ..node_state(1) },
+        NodeState { retention_floor: Some(Hlc(7)), oldest_hint_at: Some(UnixMillis(11)), ..node_state(1) },
     );
     assert_eq!(version(&nodes[0]), old_version + 1);
     tick(&mut nodes, 0, at(LAZY_PUBLISH_INTERVALS * 1_000));
     assert_eq!(version(&nodes[0]), old_version + 2);
-    assert_eq!((published(&nodes[0]).load, published(&nodes[0]).oldest_hint_at), (7, Some(UnixMillis(11))));
+    assert_eq!(
+        (published(&nodes[0]).retention_floor, published(&nodes[0]).oldest_hint_at),
+        (Some(Hlc(7)), Some(UnixMillis(11)))
+    );
 }
 
 #[test]
@@ -371,8 +377,8 @@ fn a_delta_that_would_leave_a_version_gap_is_ignored() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 0, 1, START);
     let known_version = nodes[0].peer(id(2), START).unwrap().version;
-    // An entry of kind 5 is the node's weight.
-    let entry = |version| GossipEntry { kind: 5, version, value: [1, 0, 0, 0].into() };
+    // An entry of kind 13 is the flag `is_incomplete`.
+    let entry = |version| GossipEntry { kind: 13, version, value: [1].into() };
     let message = |after_version: u64| GossipMessage {
         step: GossipStep::Ack2,
         topology_fingerprint: nodes[0].topology_fingerprint,
@@ -388,7 +394,7 @@ fn a_delta_that_would_leave_a_version_gap_is_ignored() {
     deliver(&mut nodes[0], id(2), &with_gap, START);
     assert_eq!(nodes[0].peer(id(2), START).unwrap().version, known_version);
     deliver(&mut nodes[0], id(2), &without_gap, START);
-    assert_eq!(nodes[0].peer(id(2), START).unwrap().node_state.unwrap().weight, 1);
+    assert!(nodes[0].peer(id(2), START).unwrap().node_state.unwrap().is_incomplete);
 }
 
 #[test]

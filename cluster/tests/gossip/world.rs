@@ -12,6 +12,7 @@ use gyre_cluster::gossip::{
 };
 use gyre_cluster::node::NodeId;
 use gyre_cluster::time::MonoMicros;
+use gyre_cluster::tombstone_gc::member_expiry::ExpiryVote;
 use gyre_cluster::topology::{Endpoint, Member, Topology};
 use gyre_cluster::transition::TransitionProgress;
 
@@ -208,13 +209,13 @@ impl World {
             .for_each(|(node_index, node)| node.partition_side = u8::from(is_separated(node_index)));
     }
 
-    /// Changes the state that the node gossips about itself, by giving it a new weight. Returns an index that
+    /// Changes the state that the node gossips about itself, by casting an expiry vote. Returns an index that
     /// identifies the change in [`World::propagation_delays_us`].
     pub(crate) fn change_state(&mut self, node: usize) -> usize {
         let now = MonoMicros(self.now_us);
-        let weight = u32::try_from(self.changes.len()).unwrap_or(0) + 1_000;
+        let expiry_votes = vec![ExpiryVote { member: NodeId(1), incarnation: self.changes.len() as u64 }];
         let gossip = &mut self.nodes[node].gossip;
-        gossip.set_node_state(now, NodeState { weight, ..node_state() });
+        gossip.set_node_state(now, NodeState { expiry_votes, ..node_state() });
         let own_view = gossip.peer(self.ids[node], now).expect("a node knows itself");
         let mut received_at_us = vec![None; self.nodes.len()];
         received_at_us[node] = Some(self.now_us);
@@ -404,13 +405,7 @@ fn member(id: NodeId) -> Member {
 pub(crate) fn node_state() -> NodeState {
     NodeState {
         is_stopping: false,
-        client_addr: Endpoint::new("10.0.0.1", 6379),
-        peer_addr: Endpoint::new("10.0.0.1", 16379),
-        rack: Some("r1".into()),
-        weight: 150,
         topology_fingerprint: TopologyFingerprint::default(),
-        build: "0.1.0".into(),
-        load: 0,
         oldest_hint_at: None,
         hint_targets: HintTargetSet::default(),
         retention_floor: None,

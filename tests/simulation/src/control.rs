@@ -105,7 +105,6 @@ impl Node {
             wall_us: self.clock.read_us(env.queue.now()),
             settings: env.settings,
             incarnation: self.incarnation,
-            client_count: 0,
             are_keys_tracked: env.are_keys_tracked,
             do_workers_have_same_peers: (0..env.network.nodes)
                 .all(|peer| env.network.are_worker_links_consistent(self.index, peer)),

@@ -89,10 +89,9 @@ fn urgent_updates_are_piggybacked_on_every_page() {
         id: updated_member,
         incarnation: 1,
         after_version: 1,
-        entries: [GossipEntry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
+        entries: [GossipEntry { kind: 13, version: 2, value: [1].into() }].into(),
     };
-    // An entry of kind 5 is the node's weight (its number of virtual nodes), and a change of the weight is
-    // urgent.
+    // An entry of kind 13 is the flag `is_incomplete`, and a change of that flag is urgent.
     nodes[0].apply_delta(&delta, &mut Vec::new());
     // Start each page just after the updated member, so that its digest is in the SYN only if it is
     // piggybacked.
@@ -108,11 +107,11 @@ fn urgent_updates_are_piggybacked_on_every_page() {
         "piggybacking has ended"
     );
     nodes[0]
-        .apply_delta(&Delta { after_version: 2, entries: load_entries(3).into(), ..delta }, &mut Vec::new());
+        .apply_delta(&Delta { after_version: 2, entries: floor_entries(3).into(), ..delta }, &mut Vec::new());
     nodes[0].page_start = index + 1;
     assert!(
         !nodes[0].build_syn().digests.iter().any(|digest| digest.id == updated_member),
-        "a load change is not piggybacked"
+        "a change of the retention floor is not piggybacked"
     );
 }
 
@@ -120,9 +119,9 @@ fn at_round(round: u64) -> MonoMicros {
     at(round * 1_000)
 }
 
-/// A list with a single entry of kind 8, which is a node's load (its number of clients).
-fn load_entries(version: u64) -> Vec<GossipEntry> {
-    vec![GossipEntry { kind: 8, version, value: 5u64.to_le_bytes().into() }]
+/// A list with a single entry of kind 10, which is a node's retention floor.
+fn floor_entries(version: u64) -> Vec<GossipEntry> {
+    vec![GossipEntry { kind: 10, version, value: [1; 9].into() }]
 }
 
 #[test]

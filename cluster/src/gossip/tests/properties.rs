@@ -5,7 +5,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::tombstone_gc::member_expiry::ExpiryVote;
 
 fn entry() -> impl Strategy<Value = GossipEntry> {
     let value = prop::collection::vec(any::<u8>(), 0..40);
@@ -119,21 +118,14 @@ proptest! {
 
     #[test]
     fn node_state_round_trips_through_entries(
-        host in "[a-z0-9.:-]{1,255}", rack in prop::option::of("[a-z]{1,64}"),
-        numbers in any::<(u32, u64, u64)>(), oldest_hint in any::<Option<u64>>(), build in ".{0,16}",
+        numbers in any::<(u32, u64, u64)>(), oldest_hint in any::<Option<u64>>(),
     ) {
         let node_state = NodeState {
             is_stopping: numbers.2 % 7 == 1,
-            client_addr: Endpoint::new(host.clone(), 1),
-            peer_addr: Endpoint::new(host, 2),
-            rack,
-            weight: numbers.0,
             topology_fingerprint: TopologyFingerprint { epoch: numbers.1, digest: numbers.2 },
-            build,
-            load: numbers.2,
             oldest_hint_at: oldest_hint.map(UnixMillis),
             // The remaining fields reuse the generated numbers as arbitrary values.
-            hint_targets: HintTargetSet::new(oldest_hint.map(NodeId).into_iter()),
+            hint_targets: HintTargetSet::new(oldest_hint.map(NodeId::from_random).into_iter()),
             retention_floor: oldest_hint.map(gyre_storage::Hlc),
             expiry_votes: oldest_hint.map(|at| ExpiryVote { member: NodeId(at | 1), incarnation: 3 }).into_iter().collect(),
             store_health: [StoreHealth::Healthy, StoreHealth::Full, StoreHealth::Failed][(numbers.2 % 3) as usize],
@@ -158,14 +150,14 @@ proptest! {
         for (a, b, (is_lost, is_late, action)) in history {
             nodes[a].tick(START, &mut Vec::new());
             nodes[a].members.own_mut().heartbeat.counter += 1;
-            // Sometimes restart the node, or change its weight or its Gyre version.
+            // Sometimes restart the node, or change its expiry votes or its hint targets.
             match action % 8 {
                 0 => {
                     incarnations[a] += 1;
                     nodes[a] = node(a as u64 + 1, incarnations[a], &shared_topology, START);
                 }
-                1 => nodes[a].set_node_state(START, NodeState { weight: u32::from(action), ..node_state(a as u64 + 1) }),
-                2 => nodes[a].set_node_state(START, NodeState { build: format!("0.{action}"), ..node_state(a as u64 + 1) }),
+                1 => nodes[a].set_node_state(START, NodeState { expiry_votes: votes(action.into()), ..node_state(a as u64 + 1) }),
+                2 => nodes[a].set_node_state(START, NodeState { hint_targets: HintTargetSet::new([id(action.into())].into_iter()), ..node_state(a as u64 + 1) }),
                 _ => {}
             }
             if a == b || is_lost {
@@ -205,10 +197,10 @@ proptest! {
 
 #[test]
 fn an_entry_of_a_known_kind_is_rejected_if_its_value_is_malformed() {
-    // Each pair is a kind and a value. The kinds are the shutdown flag (1), the client address (2), the rack
-    // (4), the weight (5) and the time of the oldest hint (9).
+    // Each pair is a kind and a value. The kinds are the shutdown flag (1), the store health (11), the
+    // retention floor (10), the topology fingerprint (6) and the time of the oldest hint (9).
     let malformed_values: [(u8, &[u8]); 6] =
-        [(1, &[9]), (1, &[1, 1]), (2, &[0, 0, 1, 0]), (4, &[2]), (5, &[1, 2, 3]), (9, &[1, 2])];
+        [(1, &[9]), (1, &[1, 1]), (11, &[3]), (10, &[2]), (6, &[1, 2, 3]), (9, &[1, 0x82])];
     for (kind, value) in malformed_values {
         let entry = GossipEntry { kind, version: 1, value: value.into() };
         assert!(node_state::validate(&entry).is_err(), "{entry:?}");
