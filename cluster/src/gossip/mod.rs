@@ -253,15 +253,6 @@ impl Gossip {
         }
     }
 
-    /// The liveness of `peer`, or `Unknown` for a non-member. This node is always up.
-    pub fn liveness(&self, peer: NodeId) -> Liveness {
-        match self.members.find(0, peer) {
-            Some(index) if index == self.members.own_index() => Liveness::Up,
-            Some(index) => self.members.get(index).map_or(Liveness::Unknown, |peer| peer.liveness),
-            None => Liveness::Unknown,
-        }
-    }
-
     /// The phi accrual suspicion level of `peer` at `now`: 0 just after a sign of life, then rising without
     /// bound.
     ///

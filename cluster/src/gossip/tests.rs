@@ -39,6 +39,11 @@ fn votes(number: u64) -> Vec<ExpiryVote> {
     vec![ExpiryVote { member: id(99), incarnation: number }]
 }
 
+/// The liveness of a peer according to `gossip`, or `Unknown` for a non-member.
+fn liveness(gossip: &Gossip, raw_id: u64) -> Liveness {
+    gossip.peer(id(raw_id), START).map_or(Liveness::Unknown, |peer| peer.liveness)
+}
+
 fn node_state(raw_id: u64) -> NodeState {
     NodeState {
         is_stopping: false,
@@ -174,7 +179,7 @@ fn tick_in_isolation(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u
 #[test]
 fn one_exchange_makes_two_nodes_mark_each_other_up() {
     let mut nodes = nodes(2);
-    assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
+    assert_eq!(liveness(&nodes[0], 2), Liveness::Unknown);
     assert_eq!(nodes[0].phi(id(2), START), None);
     let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
     assert_eq!(
@@ -258,7 +263,7 @@ fn a_silent_peer_is_marked_down_and_its_next_heartbeat_marks_it_up() {
     // The mean gap between heartbeats is one second, so phi reaches 8 after 18.4 seconds of silence.
     assert_eq!((peer, ms), (id(2), 139_000));
     assert!(phi > 8.0 && phi < 8.6, "{phi}");
-    assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
+    assert_eq!(liveness(&nodes[0], 2), Liveness::Down);
     nodes[1].tick(at(160_000), &mut Vec::new());
     let (_, node_1_effects) = exchange(&mut nodes, 1, 0, at(160_000));
     assert_eq!(node_1_effects, [GossipEffect::Up { peer: id(2) }]);
@@ -278,7 +283,7 @@ fn a_relayed_heartbeat_of_a_dead_node_does_not_mark_it_up() {
         tick_in_isolation(&mut nodes[0], ms, ms);
         tick_in_isolation(&mut nodes[1], ms, ms);
     }
-    assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
+    assert_eq!(liveness(&nodes[0], 3), Liveness::Unknown);
 }
 
 #[test]
@@ -286,7 +291,7 @@ fn a_second_relayed_heartbeat_marks_a_node_up() {
     let mut nodes = nodes(3);
     send_heartbeats(&mut nodes, 2, 1, 0, 5_000);
     exchange(&mut nodes, 1, 0, at(5_000));
-    assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
+    assert_eq!(liveness(&nodes[0], 3), Liveness::Unknown);
     send_heartbeats(&mut nodes, 2, 1, 6_000, 6_000);
     let (_, node_1_effects) = exchange(&mut nodes, 1, 0, at(6_000));
     assert_eq!(node_1_effects, [GossipEffect::Up { peer: id(3) }]);
@@ -300,20 +305,20 @@ fn two_relayed_heartbeats_separated_by_a_long_silence_do_not_mark_a_node_up() {
     tick_in_isolation(&mut nodes[0], 6_000, 120_000);
     send_heartbeats(&mut nodes, 2, 1, 120_000, 120_000);
     exchange(&mut nodes, 1, 0, at(120_000));
-    assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
+    assert_eq!(liveness(&nodes[0], 3), Liveness::Unknown);
 }
 
 #[test]
 fn direct_contact_resets_phi_but_does_not_mark_a_peer_up() {
     let mut nodes = nodes(2);
     nodes[0].record_contact(id(2), START);
-    assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
+    assert_eq!(liveness(&nodes[0], 2), Liveness::Unknown);
     send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
     nodes[0].record_contact(id(2), at(130_000));
     let down_effects = tick_in_isolation(&mut nodes[0], 121_000, 160_000);
     assert!(matches!(down_effects[..], [(149_000, GossipEffect::Down { .. })]), "{down_effects:?}");
     nodes[0].record_contact(id(2), at(161_000));
-    assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
+    assert_eq!(liveness(&nodes[0], 2), Liveness::Down);
 }
 
 #[test]
@@ -443,7 +448,7 @@ fn a_node_with_a_full_disk_stays_up_and_is_reported_as_full() {
         nodes[1].set_node_state(START, NodeState { store_health, ..node_state(2) });
         let (_, node_1_effects) = exchange(&mut nodes, 1, 0, START);
         assert_eq!(node_1_effects, [GossipEffect::DiskSpaceChanged { peer: id(2), has_free_space }]);
-        assert_eq!(nodes[0].liveness(id(2)), Liveness::Up);
+        assert_eq!(liveness(&nodes[0], 2), Liveness::Up);
         assert_eq!(exchange(&mut nodes, 1, 0, START).1, [], "the change is reported only once");
     }
 }
@@ -513,7 +518,7 @@ fn non_members_are_ignored_and_departed_members_are_dropped() {
     let mut nodes = nodes(3);
     nodes[0].set_topology(START, &topology([1, 3]));
     exchange(&mut nodes, 1, 0, START);
-    assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
+    assert_eq!(liveness(&nodes[0], 2), Liveness::Unknown);
     assert_eq!(nodes[0].peer(id(2), START), None);
     assert_eq!(nodes[0].peers(START).map(|view| view.id).collect::<Vec<_>>(), [id(3)]);
     let mut after_departure = topology(1..=3);
@@ -523,11 +528,11 @@ fn non_members_are_ignored_and_departed_members_are_dropped() {
         gyre_storage::Version::ZERO,
         Directive::Leave { is_dead: false }
     ));
-    assert_eq!(nodes[1].liveness(id(1)), Liveness::Up);
+    assert_eq!(liveness(&nodes[1], 1), Liveness::Up);
     nodes[1].set_topology(START, &after_departure);
     assert_eq!(nodes[1].peer(id(1), START), None);
     nodes[0].set_topology(START, &topology([3]));
-    assert_eq!(nodes[0].liveness(id(1)), Liveness::Up, "a node stays in its own member list");
+    assert!(nodes[0].peer(id(1), START).is_some(), "a node stays in its own member list");
 }
 
 #[test]

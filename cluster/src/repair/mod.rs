@@ -65,7 +65,7 @@ pub use message::{RepairMessage, RepairRejection};
 pub use replica::ReplicaStore;
 pub use session::{RepairError, TransferStats};
 pub use status::{PairState, PairStatus, RepairStatus, RepairTotals};
-pub use verified::{SlotVerifiedTimes, VerifiedTimes};
+pub use verified::VerifiedTimes;
 pub use work::{
     ElementsRequest, KeyEntry, KeyRecord, KeyRequest, LargeKey, PageEnd, RepairWork, Split, WorkOutput,
 };

@@ -26,23 +26,6 @@ const FORMAT: u8 = 1;
 /// Size of one entry of the persisted record, in bytes.
 const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
 
-/// The verified times of one slot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotVerifiedTimes {
-    /// The other replicas of the slot, each with its verified time. The time is [`Hlc::ZERO`] if this node
-    /// has never compared the slot with that replica.
-    pub peers: Vec<(NodeId, Hlc)>,
-}
-
-impl SlotVerifiedTimes {
-    /// The oldest of the slot's verified times: up to this time, the slot is in sync with every other
-    /// replica. It is [`Hlc::ZERO`] if there is a replica with which the slot has never been compared, and
-    /// the maximum timestamp if there is no other replica.
-    pub fn min_time(&self) -> Hlc {
-        self.peers.iter().map(|&(_, time)| time).min().unwrap_or(Hlc(u64::MAX))
-    }
-}
-
 /// The verified times of one node. For each peer, this holds a sorted list of ranges of slots, each with its
 /// verified time. Adjacent ranges that have the same time are merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,14 +46,6 @@ impl VerifiedTimes {
         let ranges = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
         let index = ranges.partition_point(|(range, _)| range.last < slot);
         ranges.get(index).filter(|(range, _)| range.first <= slot).map_or(Hlc::ZERO, |&(_, time)| time)
-    }
-
-    /// The verified times of `slot` between `node` and each of the slot's other replicas. Returns `None` if
-    /// `node` is not a replica of the slot.
-    pub fn slot(&self, ring: &Ring, node: NodeId, slot: Slot) -> Option<SlotVerifiedTimes> {
-        let other_replicas = ring.replicas(slot).iter().copied().filter(|&peer| peer != node);
-        let peers = other_replicas.map(|peer| (peer, self.get(slot, peer))).collect();
-        ring.is_replica(node, slot).then_some(SlotVerifiedTimes { peers })
     }
 
     /// The slots whose verified time with `peer` is `cutoff` or later.
@@ -261,15 +236,13 @@ mod tests {
 
     #[test]
     fn verified_times_never_decrease_and_are_zero_for_a_replica_that_was_never_compared() {
-        let (ring, node) = (ring(3, 3), NodeId(1));
         let mut verified = VerifiedTimes::default();
         verified.record(NodeId(2), &[range(5, 9)], Hlc(7));
         verified.record(NodeId(2), &[range(9, 9)], Hlc(3));
         assert_eq!((verified.get(9, NodeId(2)), verified.get(4, NodeId(2))), (Hlc(7), Hlc::ZERO));
-        assert_eq!(verified.slot(&ring, node, 9).unwrap().min_time(), Hlc::ZERO);
+        assert_eq!(verified.get(9, NodeId(3)), Hlc::ZERO);
         verified.record(NodeId(3), &[range(9, 9)], Hlc(5));
-        assert_eq!(verified.slot(&ring, node, 9).unwrap().min_time(), Hlc(5));
-        assert_eq!(verified.slot(&ring, NodeId(4), 9), None, "not a replica");
+        assert_eq!(verified.get(9, NodeId(3)), Hlc(5));
     }
 
     #[test]

@@ -35,7 +35,9 @@ fn for_each_cluster(warmup_ms: u64, check: impl Fn(&mut World) + std::panic::Ref
 
 /// Whether the node `observer` considers the node `peer` to be up.
 fn is_up(world: &World, observer: usize, peer: usize) -> bool {
-    world.gossip(observer).liveness(world.id(peer)) == Liveness::Up
+    // The time affects only the suspicion level in the view, not the liveness.
+    let view = world.gossip(observer).peer(world.id(peer), gyre_cluster::time::MonoMicros(0));
+    observer == peer || view.is_some_and(|view| view.liveness == Liveness::Up)
 }
 
 /// All ordered pairs of distinct nodes.

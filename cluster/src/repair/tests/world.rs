@@ -329,7 +329,9 @@ impl World {
     /// state that the node has persisted.
     pub(super) fn verified_time(&self, node: u64, slot: Slot) -> Hlc {
         let core = &self.nodes[&NodeId(node)].core;
-        core.verified_times().slot(&self.ring, NodeId(node), slot).unwrap().min_time()
+        assert!(self.ring.is_replica(NodeId(node), slot));
+        let peers = self.ring.replicas(slot).iter().filter(|peer| peer.0 != node);
+        peers.map(|&peer| core.verified_times().get(slot, peer)).min().unwrap()
     }
 }
 
