@@ -4,6 +4,7 @@
 pub mod actor;
 pub mod bootstrap;
 pub mod clock;
+mod codec;
 pub mod control;
 pub mod coordinator;
 pub mod evict;

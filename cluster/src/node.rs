@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use gyre_storage::key::murmur3_128;
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Number of hex digits in a displayed [`NodeId`]. Redis Cluster clients expect 40.
 const DISPLAYED_DIGITS: usize = 40;
@@ -16,8 +17,8 @@ const ID_DIGITS: usize = 16;
 /// It is displayed as the 40 hex digits that Redis Cluster clients expect. The first 16 are the ID. The other
 /// 24 are a checksum that detects a mistyped ID: the top 96 bits of the ID's 128-bit MurmurHash3
 /// ([`murmur3_128`]).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeId(pub u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct NodeId(#[serde(with = "postcard::fixint::le")] pub u64);
 
 impl NodeId {
     /// Returns `raw` as a node ID, or `None` if it is zero. Zero is reserved: in the node field of a version,
@@ -34,6 +35,12 @@ impl NodeId {
     /// The 24-digit checksum that follows the ID in its displayed form.
     fn checksum(self) -> u128 {
         murmur3_128(&self.0.to_be_bytes()) >> 32
+    }
+}
+
+impl<'de> Deserialize<'de> for NodeId {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<NodeId, D::Error> {
+        crate::codec::check(NodeId(postcard::fixint::le::deserialize(input)?), |id| id.0 != 0)
     }
 }
 

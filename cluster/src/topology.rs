@@ -10,27 +10,7 @@
 //! commutative, associative and idempotent: nodes that have received the same topologies agree, regardless of
 //! the order in which they received them.
 //!
-//! A topology is encoded as follows. [`Plan`] and [`Member`] describe the individual fields.
-//!
-//! ```text
-//! format: u8 = 5 | cluster id: u128 | cluster name: text
-//! epoch, routing epoch: u64 | layout | transition: option of { phase: u8 | layout | dead owners: u16 × u64 }
-//!   layout: replication factor: u8 | owners: u16 × { id, disk_id: u64 | rack: option of text | vnodes: u32
-//!                                                  | token_source: u64 }
-//! members: u16 × { id, incarnation, revision, disk_id: u64 | client address | TLS port: u16 | peer address
-//!                  | rack: option of text | vnodes: u32 | build: text }
-//! replication factor directive: option of { version | replication factor: u8 }
-//! member directives: u16 × { id: u64 | version | directive }
-//!   directive: 0 (own a share of the ring) followed by { rack: option of text | vnodes: u32 },
-//!              1 (leave), or 2 (leave; the member is dead)
-//! flush versions: u16 × { database: u8 | version }
-//! expired members: u16 × { id, incarnation, rejoin incarnation: u64 }
-//! settings: u16 × { name: text | timestamp: u64 | value: text }
-//! ```
-//! Integers are little-endian. `u16 × item` is a list: a count followed by that many items. A text is a
-//! length (u16) followed by its bytes. An address is a text (the host) and a port (u16). A version is an HLC
-//! timestamp (u64) and a node ID (u64). An option is the byte 0, or the byte 1 followed by the item. Lists
-//! are sorted by their first field.
+//! A topology is encoded as a format byte, followed by its fields in postcard (see `codec.rs`).
 
 mod databases;
 mod directive;
@@ -42,8 +22,9 @@ mod settings;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use gyre_storage::Version;
 use gyre_storage::key::murmur3_128;
-use gyre_storage::{Hlc, Version};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use self::databases::DatabaseRange;
 pub use self::directive::{Directive, Directives};
@@ -51,8 +32,9 @@ pub use self::expiry::MemberExpiry;
 pub use self::member::{Endpoint, HOST_BYTES_MAX, LABEL_BYTES_MAX, Member, MemberState};
 pub use self::plan::{Layout, OwnerShare, Plan, RingTransition, Rings, TransitionPhase};
 pub use self::settings::ClusterSettings;
+use crate::codec;
 use crate::node::NodeId;
-use crate::wire::{Malformed, Reader, put_count, put_text};
+use crate::wire::Malformed;
 
 /// Maximum number of members, including those that have left.
 pub const MEMBERS_MAX: usize = 10_000;
@@ -61,26 +43,31 @@ pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
 /// Maximum replication factor.
 pub const REPLICATION_FACTOR_MAX: u8 = 7;
 
-const FORMAT: u8 = 5;
+const FORMAT: u8 = 6;
 
 /// A cluster's identity, membership and ring assignment.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
     /// A random, nonzero ID chosen at bootstrap. Prevents two clusters from merging by accident.
+    #[serde(serialize_with = "postcard::fixint::le::serialize", deserialize_with = "read_cluster_id")]
     pub cluster_id: u128,
     /// The configured, human-readable name.
+    #[serde(deserialize_with = "codec::text::<CLUSTER_NAME_BYTES_MAX, _>")]
     pub cluster_name: String,
     /// The current owners of the ring, and any ring transition in progress.
     pub plan: Plan,
     /// All current and former members.
+    #[serde(serialize_with = "write_members", deserialize_with = "read_members")]
     pub members: BTreeMap<NodeId, Member>,
     /// Operator directives: the desired state of the ring.
     pub directives: Directives,
     /// For each flushed database, the version of its latest `FLUSHDB` or `FLUSHALL`. Rows at or below that
     /// version count as deleted.
+    #[serde(deserialize_with = "read_flush_versions")]
     pub flush_versions: BTreeMap<u8, Version>,
     /// For each member that tombstone GC has ever stopped waiting for, the record of the member's most recent
     /// expiry. The record is kept even after the member has rejoined.
+    #[serde(deserialize_with = "codec::map::<MEMBERS_MAX, _, _, _>")]
     pub expiries: BTreeMap<NodeId, MemberExpiry>,
     /// The settings that have been changed for all nodes.
     pub settings: ClusterSettings,
@@ -330,23 +317,7 @@ impl Topology {
     /// topologies have equal bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![FORMAT];
-        out.extend_from_slice(&self.cluster_id.to_le_bytes());
-        put_text(&mut out, &self.cluster_name);
-        out.extend_from_slice(&self.plan.encode());
-        put_count(&mut out, self.members.len());
-        self.members.values().for_each(|member| member.encode(&mut out));
-        self.directives.encode(&mut out);
-        put_count(&mut out, self.flush_versions.len());
-        for (db, flush_version) in &self.flush_versions {
-            out.push(*db);
-            out.extend_from_slice(&flush_version.hlc.0.to_le_bytes());
-            out.extend_from_slice(&flush_version.node.to_le_bytes());
-        }
-        put_count(&mut out, self.expiries.len());
-        self.expiries.iter().for_each(|(&id, expiry)| expiry.encode(id, &mut out));
-        self.settings.encode(&mut out);
-        out
+        codec::encode(&(FORMAT, self))
     }
 
     /// Decodes a topology that occupies all of `bytes`.
@@ -354,43 +325,10 @@ impl Topology {
     /// # Errors
     /// [`TopologyError::UnsupportedFormat`], [`TopologyError::Malformed`].
     pub fn decode(bytes: &[u8]) -> Result<Topology, TopologyError> {
-        let mut reader = Reader::new(bytes);
-        let found = reader.u8()?;
-        if found != FORMAT {
-            return Err(TopologyError::UnsupportedFormat { found });
+        match bytes.split_first().ok_or(Malformed)? {
+            (&FORMAT, fields) => Ok(codec::decode_canonical(fields)?),
+            (&found, _) => Err(TopologyError::UnsupportedFormat { found }),
         }
-        let (cluster_id, cluster_name) = (reader.u128()?, reader.text(CLUSTER_NAME_BYTES_MAX)?);
-        let plan = Plan::read(&mut reader)?;
-        let members = reader.list(MEMBERS_MAX, Member::decode)?;
-        let directives = Directives::decode(&mut reader)?;
-        let flush_versions = reader.list(256, |reader| {
-            Ok((reader.u8()?, Version { hlc: Hlc(reader.u64()?), node: reader.u64()? }))
-        })?;
-        let expiries = reader.list(MEMBERS_MAX, MemberExpiry::decode)?;
-        let settings = ClusterSettings::decode(&mut reader)?;
-        reader.expect_end()?;
-        let is_valid = cluster_id != 0
-            && members.is_sorted_by(|a, b| a.id < b.id)
-            && flush_versions.is_sorted_by(|a, b| a.0 < b.0)
-            && flush_versions.iter().all(|&(_, flush_version)| flush_version > Version::ZERO)
-            && expiries.is_sorted_by(|a, b| a.0 < b.0)
-            && expiries.iter().all(|&(_, expiry)| expiry.is_valid());
-        if !is_valid {
-            return Err(TopologyError::Malformed);
-        }
-        let members = members.into_iter().map(|member| (member.id, member)).collect();
-        let flush_versions = flush_versions.into_iter().collect();
-        let expiries = expiries.into_iter().collect();
-        Ok(Topology {
-            cluster_id,
-            cluster_name,
-            plan,
-            members,
-            directives,
-            flush_versions,
-            expiries,
-            settings,
-        })
     }
 
     fn check_same_cluster(&self, other: &Topology) -> Result<(), TopologyError> {
@@ -418,6 +356,27 @@ impl Topology {
             Entry::Occupied(_) => {}
         }
     }
+}
+
+pub(crate) fn read_cluster_id<'de, D: Deserializer<'de>>(input: D) -> Result<u128, D::Error> {
+    codec::check(postcard::fixint::le::deserialize(input)?, |&id| id != 0)
+}
+
+/// Omits the keys, because each member contains its ID.
+fn write_members<S: Serializer>(members: &BTreeMap<NodeId, Member>, output: S) -> Result<S::Ok, S::Error> {
+    output.collect_seq(members.values())
+}
+
+fn read_members<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<NodeId, Member>, D::Error> {
+    let members = codec::list::<MEMBERS_MAX, Member, _>(input)?;
+    codec::check(members, |members| members.is_sorted_by(|a, b| a.id < b.id))
+        .map(|members| members.into_iter().map(|member| (member.id, member)).collect())
+}
+
+fn read_flush_versions<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<u8, Version>, D::Error> {
+    codec::check(codec::map::<256, u8, Version, _>(input)?, |versions| {
+        versions.values().all(|&version| version > Version::ZERO)
+    })
 }
 
 #[cfg(test)]

@@ -3,9 +3,11 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 /// A hybrid logical clock value: 48 bits of Unix milliseconds, then 16 bits of counter.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Hlc(pub u64);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Hlc(#[serde(with = "postcard::fixint::le")] pub u64);
 
 impl Hlc {
     /// The smallest clock value, below every assigned timestamp.
@@ -29,11 +31,12 @@ impl Hlc {
 ///
 /// Versions are compared the same way on every node, so every replica picks the same newest row.
 /// Two rows of a cell that have the same version are identical.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// The coordinator's hybrid logical clock at the time of the write.
     pub hlc: Hlc,
     /// The coordinator's node ID; breaks ties between equal timestamps.
+    #[serde(with = "postcard::fixint::le")]
     pub node: u64,
 }
 
@@ -49,5 +52,5 @@ impl fmt::Debug for Version {
 }
 
 /// An absolute wall-clock time, in milliseconds since the Unix epoch. Expiry times are of this type.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UnixMillis(pub u64);

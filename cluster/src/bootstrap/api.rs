@@ -1,9 +1,12 @@
 //! Inputs and outputs of the bootstrap state machine.
 
+use serde::{Deserialize, Serialize};
+
 use super::{AdmissionError, BootstrapBallot, BootstrapMessage};
+use crate::codec;
 use crate::node::NodeId;
 use crate::topology::{Endpoint, Member, Topology};
-use crate::wire::{Malformed, Reader};
+use crate::wire::Malformed;
 
 /// A node's bootstrap configuration.
 #[derive(Clone, Debug)]
@@ -28,7 +31,7 @@ pub struct BootstrapOptions {
 
 /// A node's promise to the proposer of a cluster that the node will not form any other cluster. The node
 /// stores the promise on disk, so that the promise survives a restart.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promise {
     /// Identifies the proposer, and which of its attempts to form a cluster the promise applies to.
     pub ballot: BootstrapBallot,
@@ -37,26 +40,16 @@ pub struct Promise {
 }
 
 impl Promise {
-    const FORMAT: u8 = 1;
+    const FORMAT: u8 = 2;
 
     /// Encodes the promise for disk.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![Promise::FORMAT];
-        self.ballot.encode(&mut out);
-        self.addr.encode(&mut out);
-        out
+        codec::encode(&(Promise::FORMAT, self))
     }
 
     /// Decodes a promise that occupies all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Promise, Malformed> {
-        let mut reader = Reader::new(bytes);
-        if reader.u8()? != Promise::FORMAT {
-            return Err(Malformed);
-        }
-        let promise =
-            Promise { ballot: BootstrapBallot::decode(&mut reader)?, addr: Endpoint::decode(&mut reader)? };
-        reader.expect_end()?;
-        Ok(promise)
+        codec::decode_record(Promise::FORMAT, bytes)
     }
 }
 

@@ -455,7 +455,7 @@ proptest! {
     #[test]
     fn random_bytes_are_rejected_or_decode_to_a_message_that_encodes_to_the_same_bytes(
         kind in 0u8..10,
-        noise in vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..120),
+        noise in vec(prop_oneof![Just(0u8), Just(1), Just(2), any::<u8>()], 0..120),
     ) {
         let bytes = [&[kind][..], &noise].concat();
         if let Ok(message) = BootstrapMessage::decode(&bytes) {
@@ -463,7 +463,7 @@ proptest! {
             message.encode(&mut reencoded);
             prop_assert_eq!(reencoded, bytes);
         }
-        // An encoded promise is longer than 40 bytes, which is the size of its ballot alone.
-        prop_assert!(Promise::decode(&noise).is_err() || noise.len() > 40);
+        // An encoded promise is longer than 26 bytes, which is the minimum size of its ballot alone.
+        prop_assert!(Promise::decode(&noise).is_err() || noise.len() > 26);
     }
 }

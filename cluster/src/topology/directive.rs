@@ -8,24 +8,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gyre_storage::{Hlc, Version};
+use gyre_storage::Version;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::member::LABEL_BYTES_MAX;
-use super::plan::FORCED_RECOVERY_SHIFT;
+use super::plan::{FORCED_RECOVERY_SHIFT, read_rack, read_vnodes};
 use super::{Layout, MEMBERS_MAX, Member, MemberState, OwnerShare, Plan, REPLICATION_FACTOR_MAX, Topology};
+use crate::codec;
 use crate::node::NodeId;
 use crate::ring::VNODES_MAX;
-use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
 /// The desired state of a member.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Directive {
     /// The member should own a share of the ring.
     OwnShare {
         /// The member's failure domain. With `None`, the member is treated as the only node of a separate
         /// rack.
+        #[serde(deserialize_with = "read_rack")]
         rack: Option<String>,
         /// The member's number of virtual nodes, from 1 to [`VNODES_MAX`].
+        #[serde(deserialize_with = "read_vnodes")]
         vnodes: u32,
     },
     /// The member should hand off its data and leave permanently.
@@ -36,10 +39,12 @@ pub enum Directive {
 }
 
 /// All operator directives, each with the version at which it was issued.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directives {
+    #[serde(deserialize_with = "codec::map::<MEMBERS_MAX, _, _, _>")]
     members: BTreeMap<NodeId, (Version, Directive)>,
     /// The desired replication factor.
+    #[serde(deserialize_with = "read_factor_directive")]
     replication_factor: Option<(Version, u8)>,
 }
 
@@ -62,57 +67,6 @@ impl Directives {
             }
         }
         is_changed
-    }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let put_version = |out: &mut Vec<u8>, version: Version| {
-            out.extend_from_slice(&version.hlc.0.to_le_bytes());
-            out.extend_from_slice(&version.node.to_le_bytes());
-        };
-        put_option(out, self.replication_factor, |out, (version, factor)| {
-            put_version(out, version);
-            out.push(factor);
-        });
-        put_count(out, self.members.len());
-        for (id, (version, directive)) in &self.members {
-            out.extend_from_slice(&id.0.to_le_bytes());
-            put_version(out, *version);
-            match directive {
-                Directive::OwnShare { rack, vnodes } => {
-                    out.push(0);
-                    put_option(out, rack.as_deref(), put_text);
-                    out.extend_from_slice(&vnodes.to_le_bytes());
-                }
-                Directive::Leave { is_dead } => out.push(1 + u8::from(*is_dead)),
-            }
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Directives, Malformed> {
-        let version = |reader: &mut Reader<'_>| -> Result<Version, Malformed> {
-            Ok(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? })
-        };
-        let replication_factor = reader.option(|reader| Ok((version(reader)?, reader.u8()?)))?;
-        let members = reader.list(MEMBERS_MAX, |reader| {
-            let (id, version) = (NodeId(reader.u64()?), version(reader)?);
-            let directive = match reader.u8()? {
-                0 => {
-                    let rack = reader.option(|reader| reader.text(LABEL_BYTES_MAX))?;
-                    Directive::OwnShare { rack, vnodes: reader.u32()? }
-                }
-                1 => Directive::Leave { is_dead: false },
-                2 => Directive::Leave { is_dead: true },
-                _ => return Err(Malformed),
-            };
-            Ok((id, (version, directive)))
-        })?;
-        let is_valid = members.is_sorted_by(|a, b| a.0 < b.0)
-            && replication_factor.is_none_or(|(_, factor)| (1..=REPLICATION_FACTOR_MAX).contains(&factor))
-            && members.iter().all(|(_, (_, directive))| directive.is_valid());
-        if !is_valid {
-            return Err(Malformed);
-        }
-        Ok(Directives { members: members.into_iter().collect(), replication_factor })
     }
 }
 
@@ -247,4 +201,10 @@ impl Topology {
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| self.member_state(member.id) != Some(MemberState::Left))
     }
+}
+
+fn read_factor_directive<'de, D: Deserializer<'de>>(input: D) -> Result<Option<(Version, u8)>, D::Error> {
+    codec::check(Option::<(Version, u8)>::deserialize(input)?, |directive| {
+        directive.is_none_or(|(_, factor)| (1..=REPLICATION_FACTOR_MAX).contains(&factor))
+    })
 }

@@ -10,8 +10,8 @@
 use std::collections::BTreeSet;
 
 use super::Topology;
+use crate::codec;
 use crate::node::NodeId;
-use crate::wire::{Malformed, Reader};
 
 /// The record that a member has expired. Two expiries of one member are ordered by `incarnation`, then by
 /// `rejoin_incarnation`.
@@ -25,6 +25,8 @@ pub struct MemberExpiry {
     pub rejoin_incarnation: u64,
 }
 
+codec::validated!(MemberExpiry { incarnation, rejoin_incarnation }, |expiry| expiry.is_valid());
+
 impl MemberExpiry {
     /// Whether this expiry applies to the member's process with the incarnation number `incarnation`.
     ///
@@ -35,19 +37,8 @@ impl MemberExpiry {
         self.rejoin_incarnation == 0 || incarnation < self.rejoin_incarnation
     }
 
-    pub(super) fn is_valid(self) -> bool {
+    fn is_valid(self) -> bool {
         self.incarnation > 0 && (self.rejoin_incarnation == 0 || self.rejoin_incarnation > self.incarnation)
-    }
-
-    pub(super) fn encode(self, id: NodeId, out: &mut Vec<u8>) {
-        for number in [id.0, self.incarnation, self.rejoin_incarnation] {
-            out.extend_from_slice(&number.to_le_bytes());
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<(NodeId, MemberExpiry), Malformed> {
-        let id = NodeId(reader.u64()?);
-        Ok((id, MemberExpiry { incarnation: reader.u64()?, rejoin_incarnation: reader.u64()? }))
     }
 }
 

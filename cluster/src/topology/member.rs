@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use crate::codec;
 use crate::node::NodeId;
 use crate::ring::VNODES_MAX;
-use crate::wire::{Malformed, Reader, put_option, put_text};
 
 /// Maximum length of a host name or address, in bytes.
 pub const HOST_BYTES_MAX: usize = 255;
@@ -20,6 +20,8 @@ pub struct Endpoint {
     pub port: u16,
 }
 
+codec::validated!(Endpoint { host, port }, Endpoint::is_valid);
+
 impl Endpoint {
     /// The endpoint `host:port`.
     #[must_use]
@@ -29,16 +31,6 @@ impl Endpoint {
 
     pub(crate) fn is_valid(&self) -> bool {
         (1..=HOST_BYTES_MAX).contains(&self.host.len())
-    }
-
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        put_text(out, &self.host);
-        out.extend_from_slice(&self.port.to_le_bytes());
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Endpoint, Malformed> {
-        let endpoint = Endpoint { host: reader.text(HOST_BYTES_MAX)?, port: reader.u16()? };
-        if endpoint.is_valid() { Ok(endpoint) } else { Err(Malformed) }
     }
 }
 
@@ -119,6 +111,11 @@ pub struct Member {
     pub build: String,
 }
 
+codec::validated!(
+    Member { id, incarnation, revision, disk_id, client_addr, tls_port, peer_addr, rack, vnodes, build },
+    Member::is_valid
+);
+
 impl Member {
     /// Whether all fields are within their bounds.
     #[must_use]
@@ -130,33 +127,5 @@ impl Member {
             && self.rack.as_deref().is_none_or(|rack| !rack.is_empty() && fits_label_limit(rack))
             && fits_label_limit(&self.build)
             && self.vnodes <= VNODES_MAX
-    }
-
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        for number in [self.id.0, self.incarnation, self.revision, self.disk_id] {
-            out.extend_from_slice(&number.to_le_bytes());
-        }
-        self.client_addr.encode(out);
-        out.extend_from_slice(&self.tls_port.to_le_bytes());
-        self.peer_addr.encode(out);
-        put_option(out, self.rack.as_deref(), put_text);
-        out.extend_from_slice(&self.vnodes.to_le_bytes());
-        put_text(out, &self.build);
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Member, Malformed> {
-        let member = Member {
-            id: NodeId(reader.u64()?),
-            incarnation: reader.u64()?,
-            revision: reader.u64()?,
-            disk_id: reader.u64()?,
-            client_addr: Endpoint::decode(reader)?,
-            tls_port: reader.u16()?,
-            peer_addr: Endpoint::decode(reader)?,
-            rack: reader.option(|reader| reader.text(LABEL_BYTES_MAX))?,
-            vnodes: reader.u32()?,
-            build: reader.text(LABEL_BYTES_MAX)?,
-        };
-        if member.is_valid() { Ok(member) } else { Err(Malformed) }
     }
 }

@@ -8,27 +8,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use serde::{Deserialize, Deserializer, Serialize};
+
 use super::member::LABEL_BYTES_MAX;
 use super::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
+use crate::codec;
 use crate::node::NodeId;
 use crate::paxos::Voter;
 use crate::ring::{Ring, RingMember, VNODES_MAX};
-use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
+use crate::wire::Malformed;
 
 /// Shifting an epoch right by this many bits gives the number of forced recoveries so far
 /// ([`Plan::forced_recovery_count`]).
 pub(super) const FORCED_RECOVERY_SHIFT: u32 = 48;
 
 /// One node's share of the ring.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OwnerShare {
     /// The node's [`Member::disk_id`](super::Member::disk_id) when it became an owner. If the node loses its
     /// disk, it also loses its Paxos promises, so it may not vote until a new plan records its new disk ID
     /// here.
     pub disk_id: u64,
     /// The node's failure domain. With `None`, the node is treated as the only node of a separate rack.
+    #[serde(deserialize_with = "read_rack")]
     pub rack: Option<String>,
     /// The node's number of virtual nodes, from 1 to [`VNODES_MAX`].
+    #[serde(deserialize_with = "read_vnodes")]
     pub vnodes: u32,
     /// The node ID from which the node's tokens are derived. This is normally its own ID. A node that
     /// replaces another one inherits that node's tokens, so that only the data of the replaced node has to
@@ -37,16 +42,18 @@ pub struct OwnerShare {
 }
 
 /// The inputs from which a ring is built.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Layout {
     /// Number of replicas of each key, 1 to [`REPLICATION_FACTOR_MAX`].
+    #[serde(deserialize_with = "read_factor")]
     pub replication_factor: u8,
     /// Each owner's share.
+    #[serde(deserialize_with = "codec::map::<MEMBERS_MAX, _, _, _>")]
     pub owners: BTreeMap<NodeId, OwnerShare>,
 }
 
 /// The phase of a ring transition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TransitionPhase {
     /// The new owners copy the data of the slots that they will own. Requests still go to the old owners
     /// only.
@@ -57,13 +64,14 @@ pub enum TransitionPhase {
 }
 
 /// A ring transition in progress.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RingTransition {
     /// The current phase.
     pub phase: TransitionPhase,
     /// The layout that the ring will have once the transition has completed.
     pub target_layout: Layout,
     /// Departing owners that are dead. The transition does not wait for them.
+    #[serde(deserialize_with = "read_node_set")]
     pub dead_owners: BTreeSet<NodeId>,
 }
 
@@ -107,6 +115,8 @@ pub struct Plan {
     pub transition: Option<RingTransition>,
 }
 
+codec::validated!(Plan { epoch, routing_epoch, layout, transition }, |plan| plan.routing_epoch <= plan.epoch);
+
 impl Layout {
     /// Builds the ring.
     #[must_use]
@@ -131,34 +141,6 @@ impl Layout {
             layout.owners.iter().map(placement).collect()
         };
         self.replication_factor == other.replication_factor && placements(self) == placements(other)
-    }
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.replication_factor);
-        put_count(out, self.owners.len());
-        for (id, share) in &self.owners {
-            out.extend_from_slice(&id.0.to_le_bytes());
-            out.extend_from_slice(&share.disk_id.to_le_bytes());
-            put_option(out, share.rack.as_deref(), put_text);
-            out.extend_from_slice(&share.vnodes.to_le_bytes());
-            out.extend_from_slice(&share.token_source.0.to_le_bytes());
-        }
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Layout, Malformed> {
-        let replication_factor = reader.u8()?;
-        let owners = reader.list(MEMBERS_MAX, |reader| {
-            let (id, disk_id) = (NodeId(reader.u64()?), reader.u64()?);
-            let rack = reader.option(|reader| reader.text(LABEL_BYTES_MAX))?;
-            Ok((id, OwnerShare { disk_id, rack, vnodes: reader.u32()?, token_source: NodeId(reader.u64()?) }))
-        })?;
-        let is_valid = (1..=REPLICATION_FACTOR_MAX).contains(&replication_factor)
-            && owners.is_sorted_by(|a, b| a.0 < b.0)
-            && owners.iter().all(|(id, share)| id.0 != 0 && (1..=VNODES_MAX).contains(&share.vnodes));
-        if !is_valid {
-            return Err(Malformed);
-        }
-        Ok(Layout { replication_factor, owners: owners.into_iter().collect() })
     }
 }
 
@@ -216,43 +198,7 @@ impl Plan {
     /// [`crate::paxos`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        out.extend_from_slice(&self.epoch.to_le_bytes());
-        out.extend_from_slice(&self.routing_epoch.to_le_bytes());
-        self.layout.encode(&mut out);
-        put_option(&mut out, self.transition.as_ref(), |out, transition| {
-            out.push(match transition.phase {
-                TransitionPhase::Streaming => 0,
-                TransitionPhase::Joint => 1,
-            });
-            transition.target_layout.encode(out);
-            put_count(out, transition.dead_owners.len());
-            transition.dead_owners.iter().for_each(|id| out.extend_from_slice(&id.0.to_le_bytes()));
-        });
-        out
-    }
-
-    /// Reads one plan from `reader`. Unlike [`Plan::decode`], it allows further bytes to follow the plan.
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Plan, Malformed> {
-        let (epoch, routing_epoch) = (reader.u64()?, reader.u64()?);
-        let layout = Layout::decode(reader)?;
-        let transition = reader.option(|reader| {
-            let phase = match reader.u8()? {
-                0 => TransitionPhase::Streaming,
-                1 => TransitionPhase::Joint,
-                _ => return Err(Malformed),
-            };
-            let target_layout = Layout::decode(reader)?;
-            let dead_owners = reader.list(MEMBERS_MAX, |reader| reader.u64().map(NodeId))?;
-            if !dead_owners.is_sorted_by(|a, b| a < b) {
-                return Err(Malformed);
-            }
-            Ok(RingTransition { phase, target_layout, dead_owners: dead_owners.into_iter().collect() })
-        })?;
-        if routing_epoch > epoch {
-            return Err(Malformed);
-        }
-        Ok(Plan { epoch, routing_epoch, layout, transition })
+        codec::encode(self)
     }
 
     /// Decodes a plan that occupies all of `bytes`.
@@ -260,9 +206,24 @@ impl Plan {
     /// # Errors
     /// [`Malformed`] if `bytes` are not an encoded plan.
     pub fn decode(bytes: &[u8]) -> Result<Plan, Malformed> {
-        let mut reader = Reader::new(bytes);
-        let plan = Plan::read(&mut reader)?;
-        reader.expect_end()?;
-        Ok(plan)
+        codec::decode_canonical(bytes)
     }
+}
+
+pub(super) fn read_rack<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+    codec::check(Option::<String>::deserialize(input)?, |rack| {
+        rack.as_ref().is_none_or(|rack| rack.len() <= LABEL_BYTES_MAX)
+    })
+}
+
+pub(super) fn read_vnodes<'de, D: Deserializer<'de>>(input: D) -> Result<u32, D::Error> {
+    codec::check(u32::deserialize(input)?, |vnodes| (1..=VNODES_MAX).contains(vnodes))
+}
+
+fn read_factor<'de, D: Deserializer<'de>>(input: D) -> Result<u8, D::Error> {
+    codec::check(u8::deserialize(input)?, |factor| (1..=REPLICATION_FACTOR_MAX).contains(factor))
+}
+
+fn read_node_set<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeSet<NodeId>, D::Error> {
+    Ok(codec::map::<MEMBERS_MAX, NodeId, (), _>(input)?.into_keys().collect())
 }

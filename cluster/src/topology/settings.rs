@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use gyre_storage::Hlc;
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::wire::{Malformed, Reader, put_count, put_text};
+use crate::codec;
 
 /// Maximum number of settings.
 const SETTINGS_MAX: usize = 256;
@@ -14,8 +15,8 @@ const TEXT_BYTES_MAX: usize = 255;
 /// The latest value of each cluster-wide setting that has been changed at runtime. Names and values are
 /// opaque strings here; the server crate interprets them. Of two values with the same timestamp, the
 /// lexicographically greater one wins.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClusterSettings(BTreeMap<String, (Hlc, String)>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterSettings(#[serde(deserialize_with = "read_settings")] BTreeMap<String, (Hlc, String)>);
 
 impl ClusterSettings {
     /// Sets `name` to `value` at the time `now`. The new value wins even if the current value has a later
@@ -47,25 +48,12 @@ impl ClusterSettings {
         }
         is_adopted
     }
+}
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        put_count(out, self.0.len());
-        for (name, (timestamp, value)) in &self.0 {
-            put_text(out, name);
-            out.extend_from_slice(&timestamp.0.to_le_bytes());
-            put_text(out, value);
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<ClusterSettings, Malformed> {
-        let entries = reader.list(SETTINGS_MAX, |reader| {
-            Ok((reader.text(TEXT_BYTES_MAX)?, (Hlc(reader.u64()?), reader.text(TEXT_BYTES_MAX)?)))
-        })?;
-        if !entries.is_sorted_by(|a, b| a.0 < b.0) {
-            return Err(Malformed);
-        }
-        Ok(ClusterSettings(entries.into_iter().collect()))
-    }
+fn read_settings<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, (Hlc, String)>, D::Error> {
+    codec::check(codec::map::<SETTINGS_MAX, String, (Hlc, String), _>(input)?, |settings| {
+        settings.iter().all(|(name, (_, value))| name.len().max(value.len()) <= TEXT_BYTES_MAX)
+    })
 }
 
 #[cfg(test)]

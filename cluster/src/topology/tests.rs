@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use gyre_storage::Hlc;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
@@ -160,7 +161,7 @@ proptest! {
     #[test]
     fn decoding_random_bytes_never_panics_and_rejects_short_input(mut bytes in vec(any::<u8>(), 0..200)) {
         bytes.insert(0, FORMAT);
-        prop_assert!(Topology::decode(&bytes).is_err() || bytes.len() > 30);
+        prop_assert!(Topology::decode(&bytes).is_err() || bytes.len() > 28);
     }
 }
 
@@ -367,4 +368,28 @@ fn a_forced_recovery_creates_a_plan_that_supersedes_all_earlier_plans() {
         Some(MemberState::Joining),
         "node 2 returned with an empty disk"
     );
+}
+
+#[test]
+fn a_topology_with_an_invalid_field_is_rejected() {
+    const ID: NodeId = NodeId(1);
+    let corruptions: [fn(&mut Topology); 12] = [
+        |topology| topology.cluster_id = 0,
+        |topology| topology.cluster_name = "x".repeat(CLUSTER_NAME_BYTES_MAX + 1),
+        |topology| topology.plan.routing_epoch = 2,
+        |topology| topology.plan.layout.replication_factor = 0,
+        |topology| topology.plan.layout.owners.get_mut(&ID).unwrap().vnodes = 0,
+        |topology| topology.plan.layout.owners.get_mut(&ID).unwrap().rack = Some("x".repeat(65)),
+        |topology| topology.members.get_mut(&ID).unwrap().id = NodeId(0),
+        |topology| topology.members.get_mut(&ID).unwrap().id = NodeId(2),
+        |topology| topology.members.get_mut(&ID).unwrap().peer_addr.host.clear(),
+        |topology| topology.members.get_mut(&ID).unwrap().vnodes = VNODES_MAX + 1,
+        |topology| topology.flush_versions = [(0, Version::ZERO)].into(),
+        |topology| topology.expiries = [(ID, MemberExpiry::default())].into(),
+    ];
+    for corrupt in corruptions {
+        let mut topology = topology_of(&[1, 2]);
+        corrupt(&mut topology);
+        assert_eq!(Topology::decode(&topology.encode()), Err(TopologyError::Malformed), "{topology:?}");
+    }
 }
