@@ -1,22 +1,21 @@
 //! The state of a Paxos acceptor (the ballot that it has promised and the value that it has accepted), and
-//! the encoding in which that state is persisted:
-//!
-//! ```text
-//! format version: u8 = 1 | epoch: u64 | promised ballot | optional { accepted ballot | accepted value }
-//! ```
-//! Ballots and values are encoded as in the Paxos messages.
+//! the encoding in which that state is persisted.
 
-use super::message::{AcceptedValue, EpochBallot, PaxosRejection, put_accepted, read_accepted};
-use crate::wire::{Malformed, Reader, put_option};
+use serde::{Deserialize, Serialize};
 
-const FORMAT_VERSION: u8 = 1;
+use super::message::{AcceptedValue, EpochBallot, PaxosRejection, read_accepted};
+use crate::codec;
+use crate::wire::Malformed;
+
+const FORMAT_VERSION: u8 = 2;
 
 /// The state of this node's acceptor for one epoch.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AcceptorState {
     pub(super) epoch: u64,
     /// The highest ballot that the acceptor has promised. It rejects all lower ballots.
     promised_ballot: EpochBallot,
+    #[serde(deserialize_with = "read_accepted")]
     accepted_value: Option<AcceptedValue>,
 }
 
@@ -63,21 +62,10 @@ impl AcceptorState {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![FORMAT_VERSION];
-        out.extend_from_slice(&self.epoch.to_le_bytes());
-        self.promised_ballot.encode(&mut out);
-        put_option(&mut out, self.accepted_value.as_ref(), put_accepted);
-        out
+        codec::encode(&(FORMAT_VERSION, self))
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<AcceptorState, Malformed> {
-        let reader = &mut Reader::new(bytes);
-        if reader.u8()? != FORMAT_VERSION {
-            return Err(Malformed);
-        }
-        let (epoch, promised_ballot) = (reader.u64()?, EpochBallot::decode(reader)?);
-        let state = AcceptorState { epoch, promised_ballot, accepted_value: reader.option(read_accepted)? };
-        reader.expect_end()?;
-        Ok(state)
+        codec::decode_record(FORMAT_VERSION, bytes)
     }
 }

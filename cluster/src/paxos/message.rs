@@ -1,20 +1,10 @@
-//! Paxos messages between proposers and acceptors, and their encoding. Every message begins with its type, an
-//! epoch and a ballot. The diagram lists the types by number, each with the fields that follow the ballot.
-//! Integers are little-endian.
-//!
-//! ```text
-//! type: u8 | epoch: u64 | ballot | 1 PREPARE   optional value
-//!                                | 2 PROMISE   disk ID: u64 | optional { ballot | value }
-//!                                | 3 ACCEPT    value
-//!                                | 4 ACCEPTED  disk ID: u64
-//!                                | 5 REJECTED  one of: 1 PROMISED ballot, 2 NOT A VOTER, 3 INVALID text
-//!                                | 6 EPOCH NOT REACHED
-//! ballot = round: u64 | timestamp: u64 | node ID: u64        value = length: u32 | bytes
-//! ```
+//! Paxos messages between proposers and acceptors, and their encoding.
 
-use gyre_storage::{Hlc, Version};
+use gyre_storage::Version;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::wire::{Malformed, Reader, put_option, put_text};
+use crate::codec::{self, List};
+use crate::wire::Malformed;
 
 /// Maximum size of a proposed value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
@@ -23,7 +13,7 @@ pub const REASON_BYTES_MAX: usize = 256;
 
 /// A Paxos ballot number. Ballots are totally ordered, first by `round` and then by `stamp`. Every ballot is
 /// unique, because `stamp` is a [`Version`], and versions are unique.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EpochBallot {
     /// When an acceptor rejects a proposal because it has promised a higher ballot, the proposer's next
     /// ballot in this epoch gets a greater round than that ballot. The proposer can thus outbid a node whose
@@ -37,7 +27,7 @@ pub struct EpochBallot {
 pub type AcceptedValue = (EpochBallot, Vec<u8>);
 
 /// Why an acceptor rejects a ballot. In the error messages, "it" refers to the acceptor.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum PaxosRejection {
     /// The acceptor has promised a higher ballot.
     #[error("it has promised a higher ballot to node {:016x}", .0.stamp.node)]
@@ -48,11 +38,12 @@ pub enum PaxosRejection {
     NotAVoter,
     /// The proposed value failed the acceptor's validation.
     #[error("{0}")]
+    #[serde(serialize_with = "write_reason", deserialize_with = "codec::text::<REASON_BYTES_MAX, _>")]
     Invalid(String),
 }
 
 /// A Paxos message for one epoch.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PaxosMessage {
     /// The epoch for which a value is to be decided.
     pub epoch: u64,
@@ -63,22 +54,25 @@ pub struct PaxosMessage {
 }
 
 /// The body of a [`PaxosMessage`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PaxosBody {
     /// Phase 1a: asks the acceptor to promise that it will reject lower ballots, and to report the value that
     /// it last accepted.
     ///
     /// Carries the proposed value for validation, or `None` once the proposer has adopted a previously
     /// accepted value.
+    #[serde(deserialize_with = "read_proposed")]
     Prepare(Option<Vec<u8>>),
     /// Phase 1b: the acceptor promises to reject lower ballots.
     Promise {
         /// The ID of the acceptor's disk. A node gets a new disk ID each time it loses its data.
         disk_id: u64,
         /// The value that the acceptor last accepted.
+        #[serde(deserialize_with = "read_accepted")]
         accepted: Option<AcceptedValue>,
     },
     /// Phase 2a: asks the acceptor to accept the value.
+    #[serde(deserialize_with = "codec::list::<VALUE_BYTES_MAX, _, _>")]
     Accept(Vec<u8>),
     /// Phase 2b: the value was accepted.
     Accepted {
@@ -92,70 +86,10 @@ pub enum PaxosBody {
     EpochNotReached,
 }
 
-impl EpochBallot {
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
-        for number in [self.round, self.stamp.hlc.0, self.stamp.node] {
-            out.extend_from_slice(&number.to_le_bytes());
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<EpochBallot, Malformed> {
-        let (round, hlc, node) = (reader.u64()?, Hlc(reader.u64()?), reader.u64()?);
-        Ok(EpochBallot { round, stamp: Version { hlc, node } })
-    }
-}
-
-impl PaxosRejection {
-    fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            PaxosRejection::Promised(ballot) => {
-                out.push(1);
-                ballot.encode(out);
-            }
-            PaxosRejection::NotAVoter => out.push(2),
-            PaxosRejection::Invalid(reason) => {
-                out.push(3);
-                let truncated_reason =
-                    (0..=REASON_BYTES_MAX).rev().find_map(|end| reason.get(..end.min(reason.len())));
-                put_text(out, truncated_reason.unwrap_or_default());
-            }
-        }
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<PaxosRejection, Malformed> {
-        match reader.u8()? {
-            1 => EpochBallot::decode(reader).map(PaxosRejection::Promised),
-            2 => Ok(PaxosRejection::NotAVoter),
-            3 => reader.text(REASON_BYTES_MAX).map(PaxosRejection::Invalid),
-            _ => Err(Malformed),
-        }
-    }
-}
-
 impl PaxosMessage {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(match self.body {
-            PaxosBody::Prepare(_) => 1,
-            PaxosBody::Promise { .. } => 2,
-            PaxosBody::Accept(_) => 3,
-            PaxosBody::Accepted { .. } => 4,
-            PaxosBody::Rejected(_) => 5,
-            PaxosBody::EpochNotReached => 6,
-        });
-        out.extend_from_slice(&self.epoch.to_le_bytes());
-        self.ballot.encode(out);
-        match &self.body {
-            PaxosBody::Prepare(value) => put_option(out, value.as_deref(), put_value),
-            PaxosBody::Promise { disk_id, accepted } => {
-                out.extend_from_slice(&disk_id.to_le_bytes());
-                put_option(out, accepted.as_ref(), put_accepted);
-            }
-            PaxosBody::Accept(value) => put_value(out, value),
-            PaxosBody::Accepted { disk_id } => out.extend_from_slice(&disk_id.to_le_bytes()),
-            PaxosBody::Rejected(rejection) => rejection.encode(out),
-            PaxosBody::EpochNotReached => {}
-        }
+        codec::append(self, out);
     }
 
     /// Decodes a message that occupies all of `bytes`.
@@ -163,38 +97,19 @@ impl PaxosMessage {
     /// # Errors
     /// [`Malformed`] if the encoding is invalid or a value is too long.
     pub fn decode(bytes: &[u8]) -> Result<PaxosMessage, Malformed> {
-        let reader = &mut Reader::new(bytes);
-        let (message_type, epoch, ballot) = (reader.u8()?, reader.u64()?, EpochBallot::decode(reader)?);
-        let body = match message_type {
-            1 => PaxosBody::Prepare(reader.option(read_value)?),
-            2 => PaxosBody::Promise { disk_id: reader.u64()?, accepted: reader.option(read_accepted)? },
-            3 => PaxosBody::Accept(read_value(reader)?),
-            4 => PaxosBody::Accepted { disk_id: reader.u64()? },
-            5 => PaxosBody::Rejected(PaxosRejection::decode(reader)?),
-            6 => PaxosBody::EpochNotReached,
-            _ => return Err(Malformed),
-        };
-        reader.expect_end()?;
-        Ok(PaxosMessage { epoch, ballot, body })
+        codec::decode(bytes)
     }
 }
 
-fn put_value(out: &mut Vec<u8>, value: &[u8]) {
-    let length = u32::try_from(value.len()).expect("the value size is checked when it is proposed");
-    out.extend_from_slice(&length.to_le_bytes());
-    out.extend_from_slice(value);
+fn write_reason<S: Serializer>(reason: &str, output: S) -> Result<S::Ok, S::Error> {
+    output.serialize_str(&reason[..reason.floor_char_boundary(REASON_BYTES_MAX)])
 }
 
-fn read_value(reader: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
-    let length = usize::try_from(reader.u32()?).map_err(|_| Malformed)?;
-    if length > VALUE_BYTES_MAX { Err(Malformed) } else { reader.bytes(length).map(<[u8]>::to_vec) }
+fn read_proposed<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Vec<u8>>, D::Error> {
+    Ok(Option::<List<u8, VALUE_BYTES_MAX>>::deserialize(input)?.map(|value| value.0))
 }
 
-pub(super) fn put_accepted(out: &mut Vec<u8>, (ballot, value): &AcceptedValue) {
-    ballot.encode(out);
-    put_value(out, value);
-}
-
-pub(super) fn read_accepted(reader: &mut Reader<'_>) -> Result<AcceptedValue, Malformed> {
-    Ok((EpochBallot::decode(reader)?, read_value(reader)?))
+pub(super) fn read_accepted<'de, D: Deserializer<'de>>(input: D) -> Result<Option<AcceptedValue>, D::Error> {
+    let accepted = Option::<(EpochBallot, List<u8, VALUE_BYTES_MAX>)>::deserialize(input)?;
+    Ok(accepted.map(|(ballot, value)| (ballot, value.0)))
 }
