@@ -31,11 +31,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gyre_storage::SLOTS;
+use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
-use crate::wire::{Malformed, Reader, put_count};
+use crate::wire::Malformed;
 
 /// Maximum number of members that a node votes to expire at a time.
 pub const VOTES_MAX: usize = 16;
@@ -46,13 +48,13 @@ const STEP_GAP_MAX: Duration = Duration::from_secs(10);
 /// this node crashes, it loses only the downtime that has accrued since the last save.
 const SAVES_PER_GRACE: u32 = 72;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// Maximum number of persisted downtimes.
 const DOWNTIMES_MAX: usize = crate::topology::MEMBERS_MAX;
 
 /// A vote to expire a member: the voter has observed the given incarnation of the member to be down for
 /// longer than the grace period.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ExpiryVote {
     pub member: NodeId,
     /// The member's latest known incarnation.
@@ -195,18 +197,12 @@ impl DowntimeTracker {
         has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= save_interval)
     }
 
-    /// Encodes the downtimes as `format u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`.
-    /// Integers are little-endian, and the entries are sorted by member.
+    /// Encodes the downtimes as a format byte and a list of (member, incarnation, milliseconds).
     fn encode(&self) -> Vec<u8> {
-        let mut out = vec![FORMAT];
-        put_count(&mut out, self.downtimes.len());
-        for (member, Downtime { incarnation, duration }) in &self.downtimes {
-            let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-            for number in [member.0, *incarnation, duration_ms] {
-                out.extend_from_slice(&number.to_le_bytes());
-            }
-        }
-        out
+        let entries = self.downtimes.iter().map(|(member, Downtime { incarnation, duration })| {
+            (member, incarnation, u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+        });
+        codec::encode(&(FORMAT, Vec::from_iter(entries)))
     }
 }
 
@@ -235,16 +231,11 @@ fn may_expire(
 }
 
 fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Downtime>, Malformed> {
-    let mut reader = Reader::new(bytes);
-    if reader.u8()? != FORMAT {
-        return Err(Malformed);
-    }
-    let downtimes = reader.list(DOWNTIMES_MAX, |reader| {
-        let (member, incarnation) = (NodeId(reader.u64()?), reader.u64()?);
-        Ok((member, Downtime { incarnation, duration: Duration::from_millis(reader.u64()?) }))
-    })?;
-    reader.expect_end()?;
-    Ok(downtimes.into_iter().collect())
+    let entries: codec::List<_, DOWNTIMES_MAX> = codec::decode_record(FORMAT, bytes)?;
+    let downtime = |(member, incarnation, duration_ms)| {
+        (member, Downtime { incarnation, duration: Duration::from_millis(duration_ms) })
+    };
+    Ok(entries.0.into_iter().map(downtime).collect())
 }
 
 #[cfg(test)]

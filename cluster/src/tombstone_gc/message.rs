@@ -1,16 +1,12 @@
 //! Wire format of the progress reports that replicas exchange for tombstone GC. A long report is split into
-//! several messages, called its *parts*. Each message has this format:
-//!
-//! ```text
-//! report number u64 | part index u16 | is last part u8
-//! | count u16 × { first slot, last slot: u16 | verified time, hidden, settled: u64 }
-//! ```
-//! Integers are little-endian. A complete report consists of all parts with the same report number, in order.
-//! Slots are in ascending order.
+//! several messages, called its *parts*. A complete report consists of all parts with the same report number,
+//! in order. Slots are in ascending order.
 
 use gyre_storage::{Hlc, SLOTS, Slot};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::wire::{Malformed, Reader, put_count};
+use crate::codec;
+use crate::wire::Malformed;
 
 /// Maximum number of slot ranges per message, which keeps a message under 32 KiB.
 const RANGES_PER_MESSAGE_MAX: usize = 1_024;
@@ -18,7 +14,7 @@ const RANGES_PER_MESSAGE_MAX: usize = 1_024;
 /// A replica's GC progress in one slot. Unless the replica loses data, these three timestamps never decrease,
 /// so a reported timestamp remains a valid lower bound on the replica's current progress. The [parent
 /// module](super) explains the watermarks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotGcProgress {
     /// The time up to which anti-entropy has verified the replica's copy of the slot against every other
     /// replica.
@@ -52,8 +48,12 @@ pub struct RangeGcProgress {
     pub progress: SlotGcProgress,
 }
 
+codec::validated!(RangeGcProgress { first_slot, last_slot, progress }, |range| {
+    range.first_slot <= range.last_slot && range.last_slot < SLOTS
+});
+
 /// One part of a replica's progress report.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcMessage {
     /// The sender's sequence number for the report. All parts of a report have the same number.
     pub report_number: u64,
@@ -61,6 +61,7 @@ pub struct GcMessage {
     pub part_index: u16,
     pub is_last: bool,
     /// The ranges of slots that this part covers, sorted by slot.
+    #[serde(deserialize_with = "read_ranges")]
     pub ranges: Vec<RangeGcProgress>,
 }
 
@@ -82,37 +83,16 @@ impl GcMessage {
 
     /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = self.report_number.to_le_bytes().to_vec();
-        out.extend_from_slice(&self.part_index.to_le_bytes());
-        out.push(u8::from(self.is_last));
-        put_count(&mut out, self.ranges.len());
-        for RangeGcProgress { first_slot, last_slot, progress } in &self.ranges {
-            out.extend_from_slice(&first_slot.to_le_bytes());
-            out.extend_from_slice(&last_slot.to_le_bytes());
-            for timestamp in [progress.verified_time, progress.hidden, progress.settled] {
-                out.extend_from_slice(&timestamp.0.to_le_bytes());
-            }
-        }
-        out
+        codec::encode(self)
     }
 
     /// Decodes a message that spans all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<GcMessage, Malformed> {
-        let mut reader = Reader::new(bytes);
-        let (report_number, part_index, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);
-        let ranges = reader.list(RANGES_PER_MESSAGE_MAX, |reader| {
-            let (first_slot, last_slot) = (reader.u16()?, reader.u16()?);
-            let [verified_time, hidden, settled] = [reader.u64()?, reader.u64()?, reader.u64()?].map(Hlc);
-            Ok(RangeGcProgress {
-                first_slot,
-                last_slot,
-                progress: SlotGcProgress { verified_time, hidden, settled },
-            })
-        })?;
-        reader.expect_end()?;
-        let is_valid =
-            ranges.iter().all(|range| range.first_slot <= range.last_slot && range.last_slot < SLOTS)
-                && ranges.is_sorted_by(|a, b| a.last_slot < b.first_slot);
-        if is_valid { Ok(GcMessage { report_number, part_index, is_last, ranges }) } else { Err(Malformed) }
+        codec::decode(bytes)
     }
+}
+
+fn read_ranges<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<RangeGcProgress>, D::Error> {
+    let ranges = codec::list::<RANGES_PER_MESSAGE_MAX, RangeGcProgress, _>(input)?;
+    codec::check(ranges, |ranges| ranges.is_sorted_by(|a, b| a.last_slot < b.first_slot))
 }

@@ -235,9 +235,9 @@ fn downtimes_round_trip_and_malformed_records_are_rejected() {
     for length in 0..bytes.len() {
         assert!(DowntimeTracker::new(NodeId(1), Some(&bytes[..length]), MonoMicros(0)).is_err());
     }
-    assert!(DowntimeTracker::new(NodeId(1), Some(&[9, 0, 0]), MonoMicros(0)).is_err());
+    assert!(DowntimeTracker::new(NodeId(1), Some(&[9, 0]), MonoMicros(0)).is_err());
     // Once the member is up again, it is removed from the persisted record.
     world.start(3);
     world.run_for(STEP);
-    assert_eq!(world.saved_downtimes[&NodeId(1)], [FORMAT, 0, 0]);
+    assert_eq!(world.saved_downtimes[&NodeId(1)], [FORMAT, 0]);
 }
