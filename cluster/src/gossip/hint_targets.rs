@@ -1,17 +1,20 @@
 //! The item of a node's gossiped state that lists its hint *targets*: the nodes for which it holds hints.
 
+use serde::{Deserialize, Serialize};
+
 use super::entry::ENTRY_BYTES_MAX;
+use crate::codec;
 use crate::node::NodeId;
-use crate::wire::{Malformed, Reader, put_count};
 
 /// Maximum number of targets that the set lists. If there are more, the list is truncated.
 const LISTED_TARGETS_MAX: usize = 16;
 const _: () = assert!(2 + 8 * LISTED_TARGETS_MAX < ENTRY_BYTES_MAX, "the list must fit in one gossip entry");
 
 /// The nodes for which a hint holder has hints.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintTargetSet {
     /// The IDs of the targets, in ascending order.
+    #[serde(deserialize_with = "codec::list::<LISTED_TARGETS_MAX, _, _>")]
     listed_targets: Vec<NodeId>,
     /// Whether the list was truncated, in which case any node may be a target.
     is_truncated: bool,
@@ -38,17 +41,6 @@ impl HintTargetSet {
     pub fn is_empty(&self) -> bool {
         self.listed_targets.is_empty()
     }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        put_count(out, self.listed_targets.len());
-        self.listed_targets.iter().for_each(|node| out.extend_from_slice(&node.0.to_le_bytes()));
-        out.push(u8::from(self.is_truncated));
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<HintTargetSet, Malformed> {
-        let listed_targets = reader.list(LISTED_TARGETS_MAX, |reader| reader.u64().map(NodeId))?;
-        Ok(HintTargetSet { listed_targets, is_truncated: reader.bool()? })
-    }
 }
 
 #[cfg(test)]
@@ -65,11 +57,7 @@ mod tests {
             let targets = targets(count);
             assert!((1..=included_count).all(|node| targets.may_include(NodeId(node))));
             assert_eq!(targets.may_include(NodeId(99)), may_include_others);
-            let mut bytes = Vec::new();
-            targets.encode(&mut bytes);
-            let mut reader = Reader::new(&bytes);
-            assert_eq!(HintTargetSet::decode(&mut reader), Ok(targets));
-            assert_eq!(reader.expect_end(), Ok(()));
+            assert_eq!(codec::decode(&codec::encode(&targets)), Ok(targets));
         }
     }
 }

@@ -11,8 +11,7 @@
 //! `u16 × { … }` is a `u16` count followed by that many items. Varints are LEB128, and fixed-width integers
 //! are little-endian. Each node ID is encoded as the varint of its difference (modulo 2^64) from the previous
 //! ID in the message, or from 0 for the first ID. A message lists members mostly in ascending order, so in a
-//! large cluster this saves one or two bytes per ID. Entry values (addresses, optional strings and so on) are
-//! encoded as in the [topology](crate::topology).
+//! large cluster this saves one or two bytes per ID. Entry values are encoded with postcard (see `codec.rs`).
 
 use std::sync::Arc;
 

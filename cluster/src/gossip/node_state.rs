@@ -2,14 +2,15 @@
 //! separately versioned items, called *entries*.
 
 use gyre_storage::{Hlc, Store, UnixMillis};
+use serde::{Deserialize, Serialize};
 
 use super::entry::{GossipEntries, GossipEntry};
 use super::hint_targets::HintTargetSet;
-use crate::node::NodeId;
+use crate::codec::{List, decode, encode};
 use crate::tombstone_gc::member_expiry::{ExpiryVote, VOTES_MAX};
 use crate::topology::Topology;
 use crate::transition::TransitionProgress;
-use crate::wire::{Malformed, Reader, put_count, put_option};
+use crate::wire::Malformed;
 
 /// Entry kinds. The numbers are never reused. A node always publishes an entry of each kind listed here. It
 /// also relays entries of kinds that are not listed here, which nodes that run a newer version of Gyre may
@@ -26,8 +27,10 @@ mod kind {
     pub(super) const PROGRESS: u8 = 15;
 }
 
+type ExpiryVotes = List<ExpiryVote, VOTES_MAX>;
+
 /// The health of a node's store.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreHealth {
     /// The store accepts writes.
     #[default]
@@ -53,11 +56,12 @@ impl StoreHealth {
 }
 
 /// A fingerprint of a topology, sufficient to tell whether two nodes have the same one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopologyFingerprint {
     /// The epoch of the topology's [plan](crate::topology::Plan), which assigns the slots to nodes.
     pub epoch: u64,
     /// A hash of the topology ([`Topology::digest`]).
+    #[serde(with = "postcard::fixint::le")]
     pub digest: u64,
 }
 
@@ -103,71 +107,35 @@ pub struct NodeState {
 impl NodeState {
     /// The encoded entry values, sorted by kind.
     pub(super) fn encode_values(&self) -> [(u8, Vec<u8>); 9] {
-        let (mut topology_fingerprint, mut oldest_hint_at) = (Vec::new(), Vec::new());
-        topology_fingerprint.extend_from_slice(&self.topology_fingerprint.epoch.to_le_bytes());
-        topology_fingerprint.extend_from_slice(&self.topology_fingerprint.digest.to_le_bytes());
-        put_option(&mut oldest_hint_at, self.oldest_hint_at, |out, at| {
-            out.extend_from_slice(&at.0.to_le_bytes());
-        });
-        let mut retention_floor = Vec::new();
-        put_option(&mut retention_floor, self.retention_floor, |out, timestamp| {
-            out.extend_from_slice(&timestamp.0.to_le_bytes());
-        });
-        let mut expiry_votes = Vec::new();
-        put_count(&mut expiry_votes, self.expiry_votes.len().min(VOTES_MAX));
-        for ExpiryVote { member, incarnation } in self.expiry_votes.iter().take(VOTES_MAX) {
-            expiry_votes.extend_from_slice(&member.0.to_le_bytes());
-            expiry_votes.extend_from_slice(&incarnation.to_le_bytes());
-        }
-        let mut hint_targets = Vec::new();
-        self.hint_targets.encode(&mut hint_targets);
-        let mut progress = vec![u8::from(self.progress.is_complete())];
-        progress.push(self.progress.percent());
-        progress.extend_from_slice(&self.progress.epoch.to_le_bytes());
-        progress.extend_from_slice(&self.progress.fenced_at.map_or(0, |timestamp| timestamp.0).to_le_bytes());
-        progress.extend_from_slice(&self.progress.units_done.to_le_bytes());
-        progress.extend_from_slice(&self.progress.units_total.to_le_bytes());
-        progress.extend_from_slice(&self.progress.elapsed_seconds.to_le_bytes());
-        progress.extend_from_slice(&self.progress.bytes_received.to_le_bytes());
-        let store_health = match self.store_health {
-            StoreHealth::Healthy => 0,
-            StoreHealth::Full => 1,
-            StoreHealth::Failed => 2,
-        };
+        let expiry_votes: ExpiryVotes = self.expiry_votes.iter().copied().take(VOTES_MAX).collect();
         [
-            (kind::IS_STOPPING, vec![u8::from(self.is_stopping)]),
-            (kind::TOPOLOGY, topology_fingerprint),
-            (kind::OLDEST_HINT, oldest_hint_at),
-            (kind::RETENTION_FLOOR, retention_floor),
-            (kind::STORE_HEALTH, vec![store_health]),
-            (kind::EXPIRY_VOTES, expiry_votes),
-            (kind::IS_INCOMPLETE, vec![u8::from(self.is_incomplete)]),
-            (kind::HINT_TARGETS, hint_targets),
-            (kind::PROGRESS, progress),
+            (kind::IS_STOPPING, encode(&self.is_stopping)),
+            (kind::TOPOLOGY, encode(&self.topology_fingerprint)),
+            (kind::OLDEST_HINT, encode(&self.oldest_hint_at)),
+            (kind::RETENTION_FLOOR, encode(&self.retention_floor)),
+            (kind::STORE_HEALTH, encode(&self.store_health)),
+            (kind::EXPIRY_VOTES, encode(&expiry_votes)),
+            (kind::IS_INCOMPLETE, encode(&self.is_incomplete)),
+            (kind::HINT_TARGETS, encode(&self.hint_targets)),
+            (kind::PROGRESS, encode(&self.progress)),
         ]
     }
 
     /// Decodes the state from `entries`. Returns `None` if a required entry is missing, which means that the
     /// node's state has not arrived yet.
     pub(super) fn from_entries(entries: &GossipEntries) -> Option<NodeState> {
-        fn read<'a, T>(
-            entries: &'a GossipEntries,
-            kind: u8,
-            read_value: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
-        ) -> Option<T> {
-            read_value(&mut Reader::new(entries.value(kind)?)).ok()
-        }
         Some(NodeState {
-            is_stopping: read(entries, kind::IS_STOPPING, read_flag)?,
+            is_stopping: read(entries, kind::IS_STOPPING)?,
             store_health: store_health(entries),
-            is_incomplete: read(entries, kind::IS_INCOMPLETE, read_flag)?,
-            topology_fingerprint: read(entries, kind::TOPOLOGY, read_fingerprint)?,
-            oldest_hint_at: read(entries, kind::OLDEST_HINT, read_oldest_hint)?,
+            is_incomplete: read(entries, kind::IS_INCOMPLETE)?,
+            topology_fingerprint: read(entries, kind::TOPOLOGY)?,
+            oldest_hint_at: read(entries, kind::OLDEST_HINT)?,
             // Older versions of Gyre do not publish this entry.
             hint_targets: hint_targets(entries).unwrap_or_default(),
-            retention_floor: read(entries, kind::RETENTION_FLOOR, read_retention_floor).flatten(),
-            expiry_votes: read(entries, kind::EXPIRY_VOTES, read_expiry_votes).unwrap_or_default(),
-            progress: read(entries, kind::PROGRESS, read_progress)?,
+            retention_floor: read(entries, kind::RETENTION_FLOOR).flatten(),
+            expiry_votes: read(entries, kind::EXPIRY_VOTES)
+                .map_or_else(Vec::new, |votes: ExpiryVotes| votes.0),
+            progress: read(entries, kind::PROGRESS)?,
         })
     }
 }
@@ -179,27 +147,28 @@ pub(super) fn is_stopping(entries: &GossipEntries) -> bool {
 
 /// The store health that the node has announced, or `Healthy` if that entry has not arrived.
 pub(super) fn store_health(entries: &GossipEntries) -> StoreHealth {
-    entries
-        .value(kind::STORE_HEALTH)
-        .and_then(|value| read_store_health(&mut Reader::new(value)).ok())
-        .unwrap_or_default()
+    read(entries, kind::STORE_HEALTH).unwrap_or_default()
 }
 
 /// The peers for which the node holds hints, or `None` if that entry has not arrived.
 pub(super) fn hint_targets(entries: &GossipEntries) -> Option<HintTargetSet> {
-    HintTargetSet::decode(&mut Reader::new(entries.value(kind::HINT_TARGETS)?)).ok()
+    read(entries, kind::HINT_TARGETS)
 }
 
 /// Whether the change of an entry from `old`, its last published value, to `new` can wait for the next
 /// periodic publication. This is true of changes that are frequent and that require no reaction from other
 /// nodes.
 pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
+    let has_hints = |value| decode::<Option<UnixMillis>>(value).map(|at| at.is_some());
+    // Other nodes wait for these values, or display the percentage. The remaining counters can lag.
+    let milestones = |value| {
+        decode::<TransitionProgress>(value)
+            .map(|progress| (progress.epoch, progress.fenced_at, progress.is_complete(), progress.percent()))
+    };
     match kind {
         kind::RETENTION_FLOOR => true,
-        // The first byte tells whether the node has any hints. Only a change of that byte is published
-        // immediately.
-        kind::OLDEST_HINT => old.first() == new.first(),
-        kind::PROGRESS => old.get(..PROGRESS_COUNTERS_OFFSET) == new.get(..PROGRESS_COUNTERS_OFFSET),
+        kind::OLDEST_HINT => has_hints(old) == has_hints(new),
+        kind::PROGRESS => milestones(old) == milestones(new),
         _ => false,
     }
 }
@@ -213,78 +182,20 @@ pub(super) fn is_urgent(kind: u8) -> bool {
 
 /// Rejects an entry of a known kind whose value is malformed.
 pub(super) fn validate(entry: &GossipEntry) -> Result<(), Malformed> {
-    let mut reader = Reader::new(&entry.value);
     match entry.kind {
-        kind::IS_STOPPING => read_flag(&mut reader).map(|_| ())?,
-        kind::TOPOLOGY => read_fingerprint(&mut reader).map(|_| ())?,
-        kind::OLDEST_HINT => read_oldest_hint(&mut reader).map(|_| ())?,
-        kind::RETENTION_FLOOR => read_retention_floor(&mut reader).map(|_| ())?,
-        kind::STORE_HEALTH => read_store_health(&mut reader).map(|_| ())?,
-        kind::IS_INCOMPLETE => read_flag(&mut reader).map(|_| ())?,
-        kind::EXPIRY_VOTES => read_expiry_votes(&mut reader).map(|_| ())?,
-        kind::HINT_TARGETS => HintTargetSet::decode(&mut reader).map(|_| ())?,
-        kind::PROGRESS => read_progress(&mut reader).map(|_| ())?,
-        _ => return Ok(()),
-    }
-    reader.expect_end()
-}
-
-fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
-    match reader.u8()? {
-        0 => Ok(false),
-        1 => Ok(true),
-        _ => Err(Malformed),
+        kind::IS_STOPPING => decode::<bool>(&entry.value).map(drop),
+        kind::TOPOLOGY => decode::<TopologyFingerprint>(&entry.value).map(drop),
+        kind::OLDEST_HINT => decode::<Option<UnixMillis>>(&entry.value).map(drop),
+        kind::RETENTION_FLOOR => decode::<Option<Hlc>>(&entry.value).map(drop),
+        kind::STORE_HEALTH => decode::<StoreHealth>(&entry.value).map(drop),
+        kind::EXPIRY_VOTES => decode::<ExpiryVotes>(&entry.value).map(drop),
+        kind::IS_INCOMPLETE => decode::<bool>(&entry.value).map(drop),
+        kind::HINT_TARGETS => decode::<HintTargetSet>(&entry.value).map(drop),
+        kind::PROGRESS => decode::<TransitionProgress>(&entry.value).map(drop),
+        _ => Ok(()),
     }
 }
 
-fn read_store_health(reader: &mut Reader<'_>) -> Result<StoreHealth, Malformed> {
-    match reader.u8()? {
-        0 => Ok(StoreHealth::Healthy),
-        1 => Ok(StoreHealth::Full),
-        2 => Ok(StoreHealth::Failed),
-        _ => Err(Malformed),
-    }
-}
-
-fn read_fingerprint(reader: &mut Reader<'_>) -> Result<TopologyFingerprint, Malformed> {
-    Ok(TopologyFingerprint { epoch: reader.u64()?, digest: reader.u64()? })
-}
-
-fn read_oldest_hint(reader: &mut Reader<'_>) -> Result<Option<UnixMillis>, Malformed> {
-    reader.option(|reader| reader.u64().map(UnixMillis))
-}
-
-fn read_expiry_votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malformed> {
-    reader.list(VOTES_MAX, |reader| {
-        Ok(ExpiryVote { member: NodeId(reader.u64()?), incarnation: reader.u64()? })
-    })
-}
-
-/// Byte offset of the counters (units of work, seconds and bytes) in an encoded [`TransitionProgress`].
-/// Changes to the counters are published lazily. The fields before this offset are published as soon as they
-/// change: the percentage, and the fields that other nodes wait for (the completion flag, `epoch` and
-/// `fenced_at`, the time at which the node began to reject requests from outdated epochs).
-const PROGRESS_COUNTERS_OFFSET: usize = 18;
-
-fn read_progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {
-    let (is_complete, percent) = (reader.bool()?, reader.u8()?);
-    let (epoch, fenced_at) = (reader.u64()?, Some(Hlc(reader.u64()?)).filter(|fenced_at| fenced_at.0 > 0));
-    let (units_done, units_total) = (reader.u32()?, reader.u32()?);
-    let progress = TransitionProgress {
-        epoch,
-        fenced_at,
-        units_done,
-        units_total,
-        elapsed_seconds: reader.u32()?,
-        bytes_received: reader.u64()?,
-    };
-    if (progress.is_complete(), progress.percent()) == (is_complete, percent) {
-        Ok(progress)
-    } else {
-        Err(Malformed)
-    }
-}
-
-fn read_retention_floor(reader: &mut Reader<'_>) -> Result<Option<Hlc>, Malformed> {
-    reader.option(|reader| reader.u64().map(Hlc))
+fn read<'a, T: Deserialize<'a>>(entries: &'a GossipEntries, kind: u8) -> Option<T> {
+    decode(entries.value(kind)?).ok()
 }

@@ -32,6 +32,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gyre_storage::{Hlc, SlotSet};
+use serde::{Deserialize, Serialize};
 
 use crate::node::NodeId;
 use crate::repair::VerifiedTimes;
@@ -64,7 +65,7 @@ const FENCE_FORCED_AFTER: Duration = Duration::from_secs(30);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A node's progress on the plan of one epoch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransitionProgress {
     /// The epoch of the plan to which this progress refers.
     pub epoch: u64,

@@ -290,3 +290,14 @@ fn a_message_is_encoded_as_the_expected_bytes() {
     ];
     assert_eq!(encoded(&message), expected);
 }
+
+#[test]
+fn only_the_counters_of_a_transition_are_published_lazily() {
+    let old = TransitionProgress { units_total: 1_000, ..TransitionProgress::default() };
+    // An entry of kind 15 is the progress.
+    let is_lazy = |new| node_state::is_lazy(15, &crate::codec::encode(&old), &crate::codec::encode(&new));
+    assert!(is_lazy(TransitionProgress { units_done: 9, elapsed_seconds: 500, bytes_received: 500, ..old }));
+    assert!(!is_lazy(TransitionProgress { units_done: 10, ..old }));
+    assert!(!is_lazy(TransitionProgress { epoch: 1, ..old }));
+    assert!(!is_lazy(TransitionProgress { fenced_at: Some(Hlc(1)), ..old }));
+}
