@@ -1,69 +1,31 @@
 //! Anti-entropy messages and their wire format.
 //!
 //! A node asks its peer to run one *step*, an operation on the peer's store ([`RepairWork`]), and receives
-//! the output ([`WorkOutput`]). In the diagram, each line has the name of a variant, its tag byte, and its
-//! fields, which are separated by `|`. `count u16 × item` is a count followed by that many items.
-//!
-//! ```text
-//! Request         1 | id varint | work
-//!   work      1 digests         count u16 × { range | number of subranges u8 }
-//!             2 keys            count u16 × range
-//!             3 fetch           count u16 × key request
-//!             4 merge           count u16 × key record
-//!             5 mark            count u16 × { slot u16 | clock u64 }
-//!             6 bucket digests  range | hash u64
-//!             7 elements        range | hash u64 | total buckets u16 | count u16 × bucket u16 | element ID
-//! Response        2 | id varint | process id u64 | clock u64 | output
-//!   output    1 digests         count u16 × { key count varint | digest u64, omitted if the key count is 0 }
-//!             2 keys            page end | count u16 × { count u16 × key entry }
-//!             3 records         page end | count u16 × key record
-//!             4 merged          count u16 × record index u16
-//!             5 marked
-//!             6 bucket digests  count u16 × digest u64
-//!             7 elements        optional element ID | count u16 (0 or 1) × key record
-//! Rejected        3 | id varint | reason u8
-//! Verified        4 | process id u64 | clock u64 | count u16 × { first slot u16 | last slot u16 }
-//! RequestSession  5 | count u16 × { first slot u16 | last slot u16 }
-//! RepairSlots     6 | count u16 × { first slot u16 | last slot u16 }
-//! ```
-//!
-//! - A key's *prefix* is the first 32 bits of its ring position, and a range is an interval of prefixes. A
-//!   range is encoded as two varints: its distance from the end of the previous range in the message (modulo
-//!   2^32), and its length. The distance of the first range is measured from 0.
-//! - A key request is `range | count u16 × hash u64`. A hash identifies a key.
-//! - An element ID identifies an element of a collection: `kind u8 | big-endian u128`. The elements of a
-//!   large collection are grouped into *buckets*, each of which has its own digest.
-//! - An optional field is the byte 0, or the byte 1 followed by the field.
-//! - A key entry summarizes one key: `hash u64 | digest u64 | version | is large u8`. The last field is 1 if
-//!   the key holds a large collection.
-//! - `mark` asks the peer to mark slots for repair, and `marked` confirms that it has done so. `merge` sends
-//!   records for the peer to merge into its store. For some of those keys, the peer may have rows that the
-//!   requester lacks. `merged` identifies those keys.
-//! - A page end says where an output stops if it could not cover all requested ranges. It is optional, and
-//!   consists of `range index u16 | prefix varint`.
-//! - A key record is the database number (`u8`), then the key and the record, each as a varint length
-//!   followed by the bytes.
-//!
-//! Varints are LEB128, and fixed-width integers are little-endian unless stated otherwise.
+//! the output ([`WorkOutput`]). Messages are encoded with postcard (see `codec.rs`). To reduce traffic, steps
+//! and outputs are first converted to the compact forms [`WireWork`] and [`WireOutput`].
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX, ElementId, Hlc, PREFIX_END, Record, Slot, SlotRange,
-    Version,
+    BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX, ElementId, Hlc, PREFIX_END, Record, SLOTS, Slot, SlotRange,
 };
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::work::{
     ElementsRequest, KEYS_ACCEPTED_MAX, KeyEntry, KeyRecord, KeyRequest, LISTED_RANGES_MAX, LargeKey,
     MARKS_MAX, PageEnd, RECORDS_MAX, RepairWork, SPLIT_SUBRANGES_MAX, SPLITS_MAX, Split, WorkOutput,
 };
-use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
+use crate::codec::{self, List};
+use crate::wire::Malformed;
 
 /// Maximum number of ranges of consecutive slots in a message. Two ranges are separated by at least one slot, so
 /// the 16,384 slots form at most 8,192 ranges.
 const SLOT_RANGES_MAX: usize = 8_192;
+/// Maximum number of Merkle digests in a response.
+const DIGESTS_MAX: usize = SPLITS_MAX * SPLIT_SUBRANGES_MAX as usize;
 
 /// Why a peer rejected a request. In the error messages, "its" refers to the peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RepairRejection {
     /// According to the peer's copy of the ring, either the peer or the requester is not a replica of a
     /// requested slot.
@@ -78,7 +40,7 @@ pub enum RepairRejection {
 }
 
 /// A message of the anti-entropy protocol.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepairMessage {
     /// Requests one step. The reply is [`RepairMessage::Response`] or [`RepairMessage::Rejected`].
     Request {
@@ -92,6 +54,7 @@ pub enum RepairMessage {
         /// Identifies the current run of the replying node. It is not an OS PID, and changes on every
         /// restart. The requester must detect a restart, because the replying node may have lost rows when it
         /// stopped.
+        #[serde(with = "postcard::fixint::le")]
         process_id: u64,
         /// The replying node's hybrid logical clock at the start of the step.
         clock: Hlc,
@@ -104,22 +67,26 @@ pub enum RepairMessage {
     Verified {
         /// The `process_id` that the receiver reported during the session. If the receiver has restarted
         /// since, it ignores the message.
+        #[serde(with = "postcard::fixint::le")]
         process_id: u64,
         /// When the comparison started: the lower of the two nodes' clocks at that moment.
         clock: Hlc,
         /// The slots, as ranges in ascending order.
+        #[serde(serialize_with = "write_slot_ranges", deserialize_with = "read_slot_ranges")]
         slot_ranges: Vec<SlotRange>,
     },
     /// Asks the receiver to compare these slots with the sender soon. Only one node of each pair, the
     /// *initiator*, starts sessions, so the other node has to ask for one.
     RequestSession {
         /// The slots, as ranges in ascending order.
+        #[serde(serialize_with = "write_slot_ranges", deserialize_with = "read_slot_ranges")]
         slot_ranges: Vec<SlotRange>,
     },
     /// An operator's repair request: the receiver is to compare these slots soon, with every peer that shares
     /// any of them.
     RepairSlots {
         /// The slots, as ranges in ascending order.
+        #[serde(serialize_with = "write_slot_ranges", deserialize_with = "read_slot_ranges")]
         slot_ranges: Vec<SlotRange>,
     },
 }
@@ -127,377 +94,231 @@ pub enum RepairMessage {
 impl RepairMessage {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            RepairMessage::Request { id, work } => {
-                out.push(1);
-                put_varint(out, *id);
-                put_work(out, work);
-            }
-            RepairMessage::Response { id, process_id, clock, output } => {
-                out.push(2);
-                put_varint(out, *id);
-                put_u64(out, *process_id);
-                put_u64(out, clock.0);
-                put_output(out, output);
-            }
-            RepairMessage::Rejected { id, reason } => {
-                out.push(3);
-                put_varint(out, *id);
-                out.push(match reason {
-                    RepairRejection::NotReplica => 1,
-                    RepairRejection::Overloaded => 2,
-                    RepairRejection::Storage => 3,
-                });
-            }
-            RepairMessage::Verified { process_id, clock, slot_ranges } => {
-                out.push(4);
-                put_u64(out, *process_id);
-                put_u64(out, clock.0);
-                put_slot_ranges(out, slot_ranges);
-            }
-            RepairMessage::RequestSession { slot_ranges } => {
-                out.push(5);
-                put_slot_ranges(out, slot_ranges);
-            }
-            RepairMessage::RepairSlots { slot_ranges } => {
-                out.push(6);
-                put_slot_ranges(out, slot_ranges);
-            }
-        }
+        codec::append(self, out);
     }
 
     /// Decodes a message that occupies all of `bytes`. The allocated memory is proportional to the length of
     /// `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<RepairMessage, Malformed> {
-        let mut reader = Reader::new(bytes);
-        let message = read_message(&mut reader)?;
-        reader.expect_end()?;
-        Ok(message)
+        codec::decode(bytes)
     }
 }
 
-fn read_message(reader: &mut Reader<'_>) -> Result<RepairMessage, Malformed> {
-    Ok(match reader.u8()? {
-        1 => RepairMessage::Request { id: reader.varint()?, work: read_work(reader)? },
-        2 => RepairMessage::Response {
-            id: reader.varint()?,
-            process_id: reader.u64()?,
-            clock: Hlc(reader.u64()?),
-            output: read_output(reader)?,
-        },
-        3 => RepairMessage::Rejected {
-            id: reader.varint()?,
-            reason: match reader.u8()? {
-                1 => RepairRejection::NotReplica,
-                2 => RepairRejection::Overloaded,
-                3 => RepairRejection::Storage,
-                _ => return Err(Malformed),
-            },
-        },
-        4 => RepairMessage::Verified {
-            process_id: reader.u64()?,
-            clock: Hlc(reader.u64()?),
-            slot_ranges: read_slot_ranges(reader)?,
-        },
-        5 => RepairMessage::RequestSession { slot_ranges: read_slot_ranges(reader)? },
-        6 => RepairMessage::RepairSlots { slot_ranges: read_slot_ranges(reader)? },
-        _ => return Err(Malformed),
-    })
+/// A hash or digest, in little-endian order. A varint would be longer.
+type Hash = [u8; 8];
+/// A range of prefixes: its distance from the end of the previous range (modulo 2^32), and its length.
+type RangeDelta = (u64, u64);
+
+/// The encoded form of [`RepairWork`]. `R` is a [`KeyRecord`], which is borrowed for encoding.
+#[derive(Serialize, Deserialize)]
+enum WireWork<R> {
+    Digests(List<(RangeDelta, u8), SPLITS_MAX>),
+    Keys(List<RangeDelta, LISTED_RANGES_MAX>),
+    BucketDigests(RangeDelta, Hash),
+    Elements(RangeDelta, Hash, u16, List<u16, DIGEST_BUCKETS_MAX>, WireElementId),
+    Fetch(List<(RangeDelta, List<Hash, RECORDS_MAX>), RECORDS_MAX>),
+    Merge(List<R, RECORDS_MAX>),
+    Mark(List<(Slot, Hlc), MARKS_MAX>),
 }
 
-fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
-    let mut range_codec = RangeDeltaCodec::default();
-    match work {
-        RepairWork::Digests(splits) => {
-            out.push(1);
-            put_count(out, splits.len());
-            for split in splits {
-                range_codec.put(out, split.range);
-                out.push(split.subrange_count);
+impl Serialize for RepairWork {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        let mut previous_end = 0;
+        let mut delta = |PrefixRange { from, end }| {
+            (from.wrapping_sub(std::mem::replace(&mut previous_end, end)) % PREFIX_END, end - from)
+        };
+        let work = match self {
+            RepairWork::Digests(splits) => WireWork::Digests(
+                splits.iter().map(|split| (delta(split.range), split.subrange_count)).collect(),
+            ),
+            RepairWork::Keys(ranges) => WireWork::Keys(ranges.iter().copied().map(delta).collect()),
+            RepairWork::BucketDigests(key) => {
+                WireWork::BucketDigests(delta(key.range), key.hash.to_le_bytes())
             }
-        }
-        RepairWork::Keys(listed_ranges) => {
-            out.push(2);
-            put_count(out, listed_ranges.len());
-            listed_ranges.iter().for_each(|&range| range_codec.put(out, range));
-        }
-        RepairWork::Fetch(requests) => {
-            out.push(3);
-            put_count(out, requests.len());
-            requests.iter().for_each(|request| put_key_request(out, &mut range_codec, request));
-        }
-        RepairWork::BucketDigests(key) => {
-            out.push(6);
-            put_large_key(out, *key);
-        }
-        RepairWork::Elements(ElementsRequest { key, differing_buckets, from }) => {
-            out.push(7);
-            put_large_key(out, *key);
-            out.extend_from_slice(&differing_buckets.bucket_count.to_le_bytes());
-            put_count(out, differing_buckets.differing_indexes.len());
-            differing_buckets
-                .differing_indexes
-                .iter()
-                .for_each(|bucket| out.extend_from_slice(&bucket.to_le_bytes()));
-            from.put(out);
-        }
-        RepairWork::Merge(entries) => {
-            out.push(4);
-            put_key_records(out, entries);
-        }
-        RepairWork::Mark(marks) => {
-            out.push(5);
-            put_count(out, marks.len());
-            for (slot, clock) in marks {
-                out.extend_from_slice(&slot.to_le_bytes());
-                put_u64(out, clock.0);
+            RepairWork::Elements(ElementsRequest { key, differing_buckets: diff, from }) => {
+                WireWork::Elements(
+                    delta(key.range),
+                    key.hash.to_le_bytes(),
+                    diff.bucket_count,
+                    List(diff.differing_indexes.clone()),
+                    WireElementId(*from),
+                )
             }
-        }
+            RepairWork::Fetch(requests) => {
+                WireWork::Fetch(requests.iter().map(|keys| (delta(keys.range), pack(&keys.hashes))).collect())
+            }
+            RepairWork::Merge(entries) => WireWork::Merge(entries.iter().collect()),
+            RepairWork::Mark(marks) => WireWork::Mark(List(marks.clone())),
+        };
+        work.serialize(output)
     }
 }
 
-fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
-    let mut range_codec = RangeDeltaCodec::default();
-    Ok(match reader.u8()? {
-        1 => RepairWork::Digests(reader.list(SPLITS_MAX, |reader| {
-            let (range, subrange_count) = (range_codec.read(reader)?, reader.u8()?);
-            if (1..=SPLIT_SUBRANGES_MAX).contains(&subrange_count) {
-                Ok(Split { range, subrange_count })
-            } else {
-                Err(Malformed)
+impl<'de> Deserialize<'de> for RepairWork {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<RepairWork, D::Error> {
+        let mut previous_end = 0;
+        let mut range = |(gap, length): RangeDelta| {
+            let from = gap.wrapping_add(previous_end) % PREFIX_END;
+            previous_end = from.saturating_add(length);
+            let is_valid = gap < PREFIX_END && length > 0 && previous_end <= PREFIX_END;
+            codec::check::<_, D::Error>(PrefixRange { from, end: previous_end }, |_| is_valid)
+        };
+        Ok(match WireWork::deserialize(input)? {
+            WireWork::Digests(List(splits)) => {
+                let splits = splits.into_iter().map(|(delta, subrange_count)| {
+                    let split = Split { range: range(delta)?, subrange_count };
+                    codec::check(split, |split| (1..=SPLIT_SUBRANGES_MAX).contains(&split.subrange_count))
+                });
+                RepairWork::Digests(splits.collect::<Result<_, D::Error>>()?)
             }
-        })?),
-        2 => RepairWork::Keys(reader.list(LISTED_RANGES_MAX, |reader| range_codec.read(reader))?),
-        3 => {
-            let mut hashes_left = RECORDS_MAX;
-            RepairWork::Fetch(
-                reader.list(RECORDS_MAX, |reader| {
-                    read_key_request(reader, &mut range_codec, &mut hashes_left)
-                })?,
-            )
-        }
-        4 => RepairWork::Merge(reader.list(RECORDS_MAX, read_key_record)?),
-        5 => RepairWork::Mark(reader.list(MARKS_MAX, |reader| Ok((reader.u16()?, Hlc(reader.u64()?))))?),
-        6 => RepairWork::BucketDigests(read_large_key(reader)?),
-        7 => RepairWork::Elements(ElementsRequest {
-            key: read_large_key(reader)?,
-            differing_buckets: BucketDiff {
-                bucket_count: reader.u16()?,
-                differing_indexes: reader.list(DIGEST_BUCKETS_MAX, Reader::u16)?,
-            },
-            from: read_element_id(reader)?,
-        }),
-        _ => return Err(Malformed),
-    })
+            WireWork::Keys(List(deltas)) => {
+                RepairWork::Keys(deltas.into_iter().map(range).collect::<Result<_, _>>()?)
+            }
+            WireWork::BucketDigests(delta, hash) => {
+                RepairWork::BucketDigests(LargeKey { range: range(delta)?, hash: u64::from_le_bytes(hash) })
+            }
+            WireWork::Elements(delta, hash, bucket_count, List(differing_indexes), WireElementId(from)) => {
+                let key = LargeKey { range: range(delta)?, hash: u64::from_le_bytes(hash) };
+                let differing_buckets = BucketDiff { bucket_count, differing_indexes };
+                RepairWork::Elements(ElementsRequest { key, differing_buckets, from })
+            }
+            WireWork::Fetch(List(requests)) => {
+                let hash_count: usize = requests.iter().map(|(_, hashes)| hashes.0.len()).sum();
+                let requests = requests.into_iter().map(|(delta, hashes)| {
+                    let keys = KeyRequest::new(range(delta)?, unpack(hashes));
+                    codec::check(keys, |keys| {
+                        hash_count <= RECORDS_MAX && keys.hashes.is_sorted_by(|a, b| a < b)
+                    })
+                });
+                RepairWork::Fetch(requests.collect::<Result<_, D::Error>>()?)
+            }
+            WireWork::Merge(List(entries)) => RepairWork::Merge(entries),
+            WireWork::Mark(List(marks)) => RepairWork::Mark(marks),
+        })
+    }
 }
 
-fn put_large_key(out: &mut Vec<u8>, key: LargeKey) {
-    RangeDeltaCodec::default().put(out, key.range);
-    put_u64(out, key.hash);
+/// The encoded form of [`WorkOutput`]. `R` is a [`KeyRecord`], which is borrowed for encoding.
+#[derive(Serialize, Deserialize)]
+enum WireOutput<R> {
+    /// The key count of each range, and then the digests of only those ranges that have keys.
+    Digests(List<u64, DIGESTS_MAX>, List<Hash, DIGESTS_MAX>),
+    Keys(List<List<KeyEntry, KEYS_ACCEPTED_MAX>, LISTED_RANGES_MAX>, Option<PageEnd>),
+    BucketDigests(List<Hash, DIGEST_BUCKETS_MAX>),
+    Elements(Option<R>, Option<WireElementId>),
+    Records(List<R, RECORDS_MAX>, Option<PageEnd>),
+    Merged(List<u16, RECORDS_MAX>),
+    Marked,
 }
 
-fn read_large_key(reader: &mut Reader<'_>) -> Result<LargeKey, Malformed> {
-    Ok(LargeKey { range: RangeDeltaCodec::default().read(reader)?, hash: reader.u64()? })
+impl Serialize for WorkOutput {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        let compact = match self {
+            WorkOutput::Digests(digests) => WireOutput::Digests(
+                digests.iter().map(|digest| digest.keys).collect(),
+                digests
+                    .iter()
+                    .filter(|digest| digest.keys > 0)
+                    .map(|digest| digest.sum.to_le_bytes())
+                    .collect(),
+            ),
+            WorkOutput::Keys { lists, next } => {
+                WireOutput::Keys(lists.iter().cloned().map(List).collect(), *next)
+            }
+            WorkOutput::BucketDigests(digests) => WireOutput::BucketDigests(pack(&digests.0)),
+            WorkOutput::Elements { entry, next } => {
+                WireOutput::Elements(entry.as_ref(), next.map(WireElementId))
+            }
+            WorkOutput::Records { entries, next } => WireOutput::Records(entries.iter().collect(), *next),
+            WorkOutput::Merged(indexes) => WireOutput::Merged(List(indexes.clone())),
+            WorkOutput::Marked => WireOutput::Marked,
+        };
+        compact.serialize(output)
+    }
 }
 
-fn read_element_id(reader: &mut Reader<'_>) -> Result<ElementId, Malformed> {
-    ElementId::decode_all(&reader.array::<17>()?).next().ok_or(Malformed)
-}
-
-fn put_key_request(out: &mut Vec<u8>, range_codec: &mut RangeDeltaCodec, request: &KeyRequest) {
-    range_codec.put(out, request.range);
-    put_u64_list(out, &request.hashes);
-}
-
-fn put_u64_list(out: &mut Vec<u8>, numbers: &[u64]) {
-    put_count(out, numbers.len());
-    numbers.iter().for_each(|&number| put_u64(out, number));
-}
-
-/// Decodes a `KeyRequest` of at most `hashes_left` hashes, and subtracts the number of decoded hashes from
-/// `hashes_left`.
-fn read_key_request(
-    reader: &mut Reader<'_>,
-    range_codec: &mut RangeDeltaCodec,
-    hashes_left: &mut usize,
-) -> Result<KeyRequest, Malformed> {
-    let range = range_codec.read(reader)?;
-    let hashes = reader.list(*hashes_left, Reader::u64)?;
-    *hashes_left -= hashes.len();
-    if hashes.is_sorted_by(|a, b| a < b) { Ok(KeyRequest { range, hashes }) } else { Err(Malformed) }
-}
-
-fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
-    match output {
-        WorkOutput::Digests(digests) => {
-            out.push(1);
-            put_count(out, digests.len());
-            for digest in digests {
-                put_varint(out, digest.keys);
-                if digest.keys > 0 {
-                    put_u64(out, digest.sum);
+impl<'de> Deserialize<'de> for WorkOutput {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<WorkOutput, D::Error> {
+        Ok(match WireOutput::deserialize(input)? {
+            WireOutput::Digests(List(key_counts), sums) => {
+                let mut sums = unpack(sums).into_iter();
+                let digest = |keys| Some(RangeDigest { keys, sum: if keys > 0 { sums.next()? } else { 0 } });
+                match (key_counts.into_iter().map(digest).collect(), sums.next()) {
+                    (Some(digests), None) => WorkOutput::Digests(digests),
+                    _ => return Err(Error::custom(Malformed)),
                 }
             }
-        }
-        WorkOutput::Keys { lists, next } => {
-            out.push(2);
-            put_page_end(out, *next);
-            put_count(out, lists.len());
-            for list in lists {
-                put_count(out, list.len());
-                for entry in list {
-                    put_u64(out, entry.hash);
-                    put_u64(out, entry.digest);
-                    put_u64(out, entry.newest_version.hlc.0);
-                    put_u64(out, entry.newest_version.node);
-                    out.push(u8::from(entry.is_large));
+            WireOutput::Keys(List(lists), next) => {
+                if lists.iter().map(|list| list.0.len()).sum::<usize>() > KEYS_ACCEPTED_MAX {
+                    return Err(Error::custom(Malformed));
                 }
+                WorkOutput::Keys { lists: lists.into_iter().map(|list| list.0).collect(), next }
             }
-        }
-        WorkOutput::Records { entries, next } => {
-            out.push(3);
-            put_page_end(out, *next);
-            put_key_records(out, entries);
-        }
-        WorkOutput::Merged(record_indexes) => {
-            out.push(4);
-            put_count(out, record_indexes.len());
-            record_indexes.iter().for_each(|index| out.extend_from_slice(&index.to_le_bytes()));
-        }
-        WorkOutput::Marked => out.push(5),
-        WorkOutput::Elements { entry, next } => {
-            out.push(7);
-            put_option(out, *next, |out, next| next.put(out));
-            put_key_records(out, entry.as_slice());
-        }
-        WorkOutput::BucketDigests(BucketDigests(digests)) => {
-            out.push(6);
-            put_u64_list(out, digests);
-        }
+            WireOutput::BucketDigests(digests) => WorkOutput::BucketDigests(BucketDigests(unpack(digests))),
+            WireOutput::Elements(entry, next) => WorkOutput::Elements { entry, next: next.map(|id| id.0) },
+            WireOutput::Records(List(entries), next) => WorkOutput::Records { entries, next },
+            WireOutput::Merged(List(indexes)) => WorkOutput::Merged(indexes),
+            WireOutput::Marked => WorkOutput::Marked,
+        })
     }
 }
 
-fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
-    Ok(match reader.u8()? {
-        1 => WorkOutput::Digests(reader.list(SPLITS_MAX * usize::from(SPLIT_SUBRANGES_MAX), |reader| {
-            let keys = reader.varint()?;
-            Ok(RangeDigest { sum: if keys > 0 { reader.u64()? } else { 0 }, keys })
-        })?),
-        2 => {
-            let (next, mut keys_left) = (read_page_end(reader)?, KEYS_ACCEPTED_MAX);
-            let lists = reader.list(LISTED_RANGES_MAX, |reader| {
-                let list = reader.list(keys_left, |reader| {
-                    let (hash, digest) = (reader.u64()?, reader.u64()?);
-                    let newest_version = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
-                    let is_large = reader.u8()? != 0;
-                    Ok(KeyEntry { hash, digest, newest_version, is_large })
-                })?;
-                keys_left -= list.len();
-                Ok(list)
-            })?;
-            WorkOutput::Keys { lists, next }
-        }
-        3 => WorkOutput::Records {
-            next: read_page_end(reader)?,
-            entries: reader.list(RECORDS_MAX, read_key_record)?,
-        },
-        4 => WorkOutput::Merged(reader.list(RECORDS_MAX, Reader::u16)?),
-        5 => WorkOutput::Marked,
-        6 => WorkOutput::BucketDigests(BucketDigests(reader.list(DIGEST_BUCKETS_MAX, Reader::u64)?)),
-        7 => WorkOutput::Elements {
-            next: reader.option(read_element_id)?,
-            entry: reader.list(1, read_key_record)?.pop(),
-        },
-        _ => return Err(Malformed),
+impl Serialize for KeyRecord {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        (self.db, Bytes(&self.key), Bytes(self.record.encoded())).serialize(output)
+    }
+}
+
+impl<'de> Deserialize<'de> for KeyRecord {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<KeyRecord, D::Error> {
+        let (db, key, record) = <(u8, &[u8], &[u8])>::deserialize(input)?;
+        let record = Record::decode(record).map_err(|_| Error::custom(Malformed))?;
+        Ok(KeyRecord { db, key: key.to_vec(), record })
+    }
+}
+
+/// Bytes that are serialized with one copy. Serde writes a plain slice byte by byte.
+struct Bytes<'a>(&'a [u8]);
+
+impl Serialize for Bytes<'_> {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        output.serialize_bytes(self.0)
+    }
+}
+
+/// An element ID, encoded as by [`ElementId::put`].
+struct WireElementId(ElementId);
+
+impl Serialize for WireElementId {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        (self.0.kind as u8, self.0.raw.to_be_bytes()).serialize(output)
+    }
+}
+
+impl<'de> Deserialize<'de> for WireElementId {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<WireElementId, D::Error> {
+        let bytes = <[u8; 17]>::deserialize(input)?;
+        ElementId::decode_all(&bytes).next().map(WireElementId).ok_or_else(|| Error::custom(Malformed))
+    }
+}
+
+fn pack<const MAX: usize>(hashes: &[u64]) -> List<Hash, MAX> {
+    hashes.iter().map(|hash| hash.to_le_bytes()).collect()
+}
+
+fn unpack<const MAX: usize>(hashes: List<Hash, MAX>) -> Vec<u64> {
+    hashes.0.into_iter().map(u64::from_le_bytes).collect()
+}
+
+fn write_slot_ranges<S: Serializer>(ranges: &[SlotRange], output: S) -> Result<S::Ok, S::Error> {
+    output.collect_seq(ranges.iter().map(|range| (range.first, range.last)))
+}
+
+fn read_slot_ranges<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<SlotRange>, D::Error> {
+    let pairs = codec::list::<SLOT_RANGES_MAX, _, _>(input)?;
+    let ranges: Vec<_> = pairs.into_iter().map(|(first, last)| SlotRange { first, last }).collect();
+    codec::check(ranges, |ranges| {
+        ranges.iter().all(|range| range.first <= range.last && range.last < SLOTS)
+            && ranges.is_sorted_by(|a, b| a.last < b.first)
     })
-}
-
-/// Encodes or decodes the ranges of one message. The start of each range is written as its distance from the
-/// end of the previous range.
-#[derive(Default)]
-struct RangeDeltaCodec {
-    previous_end: u64,
-}
-
-impl RangeDeltaCodec {
-    fn put(&mut self, out: &mut Vec<u8>, range: PrefixRange) {
-        put_varint(out, range.from.wrapping_sub(self.previous_end) % PREFIX_END);
-        put_varint(out, range.end - range.from);
-        self.previous_end = range.end;
-    }
-
-    fn read(&mut self, reader: &mut Reader<'_>) -> Result<PrefixRange, Malformed> {
-        let (gap, length) = (reader.varint()?, reader.varint()?);
-        if gap >= PREFIX_END || length == 0 || length > PREFIX_END {
-            return Err(Malformed);
-        }
-        let from = (self.previous_end + gap) % PREFIX_END;
-        self.previous_end = from + length;
-        if self.previous_end > PREFIX_END {
-            Err(Malformed)
-        } else {
-            Ok(PrefixRange { from, end: self.previous_end })
-        }
-    }
-}
-
-fn put_page_end(out: &mut Vec<u8>, page_end: Option<PageEnd>) {
-    out.push(u8::from(page_end.is_some()));
-    if let Some(page_end) = page_end {
-        out.extend_from_slice(&page_end.range_index.to_le_bytes());
-        put_varint(out, page_end.prefix);
-    }
-}
-
-fn read_page_end(reader: &mut Reader<'_>) -> Result<Option<PageEnd>, Malformed> {
-    reader.option(|reader| Ok(PageEnd { range_index: reader.u16()?, prefix: reader.varint()? }))
-}
-
-fn put_key_records(out: &mut Vec<u8>, entries: &[KeyRecord]) {
-    put_count(out, entries.len());
-    for entry in entries {
-        out.push(entry.db);
-        put_bytes(out, &entry.key);
-        put_bytes(out, entry.record.encoded());
-    }
-}
-
-fn read_key_record(reader: &mut Reader<'_>) -> Result<KeyRecord, Malformed> {
-    let (db, key) = (reader.u8()?, read_bytes(reader)?.to_vec());
-    let record = Record::decode(read_bytes(reader)?).map_err(|_| Malformed)?;
-    Ok(KeyRecord { db, key, record })
-}
-
-fn put_slot_ranges(out: &mut Vec<u8>, slot_ranges: &[SlotRange]) {
-    put_count(out, slot_ranges.len());
-    for range in slot_ranges {
-        out.extend_from_slice(&range.first.to_le_bytes());
-        out.extend_from_slice(&range.last.to_le_bytes());
-    }
-}
-
-fn read_slot_ranges(reader: &mut Reader<'_>) -> Result<Vec<SlotRange>, Malformed> {
-    let mut min_slot: Slot = 0;
-    reader.list(SLOT_RANGES_MAX, |reader| {
-        let range = SlotRange { first: reader.u16()?, last: reader.u16()? };
-        if range.first < min_slot || range.last < range.first || range.last >= gyre_storage::SLOTS {
-            return Err(Malformed);
-        }
-        min_slot = range.last + 1;
-        Ok(range)
-    })
-}
-
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
-fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
-    let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
-    reader.bytes(length)
-}
-
-fn put_u64(out: &mut Vec<u8>, value: u64) {
-    out.extend_from_slice(&value.to_le_bytes());
 }

@@ -3,11 +3,7 @@
 //! the peer held before that time is now on both nodes.
 //!
 //! The times are persisted as one metadata record, with one entry for each peer and range of
-//! adjacent slots that have the same verified time:
-//!
-//! ```text
-//! record   format u8 = 1 | count u32 × { peer u64 | first slot u16 | last slot u16 | verified time u64 }
-//! ```
+//! adjacent slots that have the same verified time.
 //!
 //! To obtain a verified time, both nodes read their hybrid logical clocks when they start to compare the
 //! slot, before either reads its rows. The lower reading is the verified time. A verified time says nothing
@@ -18,13 +14,15 @@ use std::collections::BTreeMap;
 
 use gyre_storage::{Hlc, SLOTS, Slot, SlotRange, SlotSet};
 
+use crate::codec;
 use crate::node::NodeId;
 use crate::ring::Ring;
-use crate::wire::{Malformed, Reader};
+use crate::wire::Malformed;
 
-const FORMAT: u8 = 1;
-/// Size of one entry of the persisted record, in bytes.
-const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
+const FORMAT: u8 = 2;
+
+/// An entry of the persisted record: the peer, the first and last slot, and the verified time.
+type Entry = (NodeId, Slot, Slot, Hlc);
 
 /// The verified times of one node. For each peer, this holds a sorted list of ranges of slots, each with its
 /// verified time. Adjacent ranges that have the same time are merged.
@@ -86,38 +84,21 @@ impl VerifiedTimes {
 
     /// Encodes the metadata record.
     pub fn encode(&self) -> Vec<u8> {
-        let count: usize = self.0.values().map(Vec::len).sum();
-        let mut out = Vec::with_capacity(5 + count * ENTRY_BYTES);
-        out.push(FORMAT);
-        out.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes());
-        for (peer, ranges) in &self.0 {
-            for (range, time) in ranges {
-                out.extend_from_slice(&peer.0.to_le_bytes());
-                out.extend_from_slice(&range.first.to_le_bytes());
-                out.extend_from_slice(&range.last.to_le_bytes());
-                out.extend_from_slice(&time.0.to_le_bytes());
-            }
-        }
-        out
+        let entries = self.0.iter().flat_map(|(&peer, ranges)| {
+            ranges.iter().map(move |&(range, time)| (peer, range.first, range.last, time))
+        });
+        codec::encode(&(FORMAT, entries.collect::<Vec<Entry>>()))
     }
 
     /// Decodes a metadata record that spans all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<VerifiedTimes, Malformed> {
-        let mut reader = Reader::new(bytes);
-        if reader.u8()? != FORMAT {
-            return Err(Malformed);
-        }
-        let count = reader.u32()?;
         let mut verified = VerifiedTimes::default();
-        for _ in 0..count {
-            let peer = NodeId(reader.u64()?);
-            let range = SlotRange { first: reader.u16()?, last: reader.u16()? };
-            if range.first > range.last || range.last >= SLOTS {
+        for (peer, first, last, time) in codec::decode_record::<Vec<Entry>>(FORMAT, bytes)? {
+            if first > last || last >= SLOTS {
                 return Err(Malformed);
             }
-            verified.record(peer, &[range], Hlc(reader.u64()?));
+            verified.record(peer, &[SlotRange { first, last }], time);
         }
-        reader.expect_end()?;
         Ok(verified)
     }
 }
@@ -231,7 +212,7 @@ mod tests {
         let mut verified = VerifiedTimes::default();
         verified.record(NodeId(2), &[range(0, SLOTS - 1)], Hlc(7));
         verified.record(NodeId(3), &[range(0, SLOTS - 1)], Hlc(7));
-        assert_eq!(verified.encode().len(), 5 + 2 * ENTRY_BYTES);
+        assert_eq!(codec::decode_record::<Vec<Entry>>(FORMAT, &verified.encode()).unwrap().len(), 2);
     }
 
     #[test]

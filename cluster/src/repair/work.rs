@@ -11,6 +11,7 @@ use gyre_storage::{
     BucketDiff, BucketDigests, ElementId, ElementsPage, Hlc, KeyRef, Projection, Record, Row, SLOTS, Slot,
     SlotRange, StorageError, Store, Version,
 };
+use serde::{Deserialize, Serialize};
 
 use super::replica::ReplicaStore;
 
@@ -59,12 +60,14 @@ pub(super) fn divide_range(range: PrefixRange, count: u64) -> impl Iterator<Item
 }
 
 /// The summary of one key in the lists that [`RepairWork::Keys`] produces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyEntry {
     /// The hash of the key's database number and name.
+    #[serde(with = "postcard::fixint::le")]
     pub hash: u64,
     /// The digest of the key's record ([`Record::state_digest`]). Replicas that agree on the key compute the
     /// same digest.
+    #[serde(with = "postcard::fixint::le")]
     pub digest: u64,
     /// The newest version of any of the key's rows.
     pub newest_version: Version,
@@ -85,7 +88,7 @@ impl KeyEntry {
 
 /// The position in a list of ranges at which a page of results ends. The page covers all ranges before
 /// `range_index`, and the prefixes below `prefix` in the range at `range_index`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PageEnd {
     /// Index of the range in the list.
     pub range_index: u16,

@@ -174,5 +174,5 @@ fn oversized_or_invalid_requests_are_rejected() {
 fn the_encoding_of_a_request_does_not_change() {
     let split = Split { range: PrefixRange { from: 256, end: 384 }, subrange_count: 3 };
     let bytes = encoded(&RepairMessage::Request { id: 200, work: RepairWork::Digests(vec![split]) });
-    assert_eq!(bytes, [1, 200, 1, 1, 1, 0, 128, 2, 128, 1, 3]);
+    assert_eq!(bytes, [0, 200, 1, 0, 1, 128, 2, 128, 1, 3]);
 }
