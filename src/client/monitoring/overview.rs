@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use gyre_cluster::topology::{Member, MemberState};
-use gyre_commands::{CommandResult, Traits, table};
+use gyre_commands::{CommandResult, Flags, Traits, table};
 use gyre_protocol::Reply;
 use serde::{Deserialize, Serialize};
 
@@ -150,9 +150,9 @@ impl TrafficStats {
         for traffic in command_traffic {
             sum.per_second += traffic.per_second;
             sum.errors_per_second += traffic.errors_per_second;
-            if table::by_full_name(traffic.name.as_bytes())
-                .is_none_or(|command| !command.has(Traits::LATENCY_EXEMPT))
-            {
+            if table::by_full_name(traffic.name.as_bytes()).is_none_or(|command| {
+                !command.has(Traits::LATENCY_EXEMPT) && !command.flags.contains(Flags::BLOCKING)
+            }) {
                 durations = durations.merged(&traffic.durations);
             }
         }
