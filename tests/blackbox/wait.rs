@@ -183,3 +183,12 @@ fn wait_in_a_transaction_returns_zero_because_the_writes_are_not_committed_yet()
     let replies = cluster.client(0).pipeline(&["MULTI", "SET k v", "WAIT 1 0", "EXEC"].map(String::from));
     assert_eq!(replies[3], Reply::Array(vec![Reply::ok(), Reply::Integer(0)]));
 }
+
+#[test]
+fn wait_does_not_block_in_a_transaction_or_a_script() {
+    // A `WAIT` that blocked would exceed the transaction's time limit.
+    let cluster = Cluster::start_with(1, &["--script-timeout-ms", "5000", "--workers", "1"]);
+    let lines = ["MULTI", "WAIT 2 0", "EVAL return(redis.call('WAIT',2,0)) 0", "EXEC"];
+    let replies = cluster.client(0).pipeline(&lines.map(String::from));
+    assert_eq!(replies[3], Reply::Array(vec![Reply::Integer(1); 2]));
+}

@@ -89,6 +89,10 @@ async fn wait_for_acknowledgments(
     let deadline = Instant::now() + time_limit.unwrap_or(ack_timeout).min(ack_timeout);
     let lowest_ack_count =
         || connection.session.borrow().acknowledgments.min_acked().unwrap_or_else(|| live_replica_count(cx));
+    // As in Redis, a transaction never blocks. It would delay other transactions, and wait in each retry.
+    if cx.transaction().is_some() {
+        return Ok(lowest_ack_count());
+    }
     let ledgers = connection.session.borrow().acknowledgments.ledgers();
     let acknowledged = async {
         join_all(ledgers.into_iter().map(|ledger| poll_ledger(cx, &connection, ledger, required_acks))).await;
