@@ -38,7 +38,7 @@ pub enum BlockedReason {
     #[error("cannot add {}: unreachable", format_nodes(.0))]
     JoiningNodesDown(Vec<NodeId>),
     /// These owners must hand off data but are down.
-    #[error("{} must hand off data but is unreachable: start it, or declare it dead", format_nodes(.0))]
+    #[error("{} must hand off data but is unreachable: start it, or run `gyre remove`", format_nodes(.0))]
     HandoffOwnersDown(Vec<NodeId>),
     /// These nodes have not yet reported that they have finished the current phase.
     #[error("waiting for {} to finish this step", format_nodes(.0))]

@@ -199,7 +199,10 @@ fn find_member<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, St
     match (matching_members.next(), matching_members.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(format!("no node has the ID or address {name}")),
-        _ => Err(format!("several nodes match {name}: use a longer ID prefix")),
+        (Some(first), Some(second)) => Err(format!(
+            "several nodes match {name}, including {} and {}: specify a node ID",
+            first.id, second.id
+        )),
     }
 }
 
