@@ -192,3 +192,11 @@ fn wait_does_not_block_in_a_transaction_or_a_script() {
     let replies = cluster.client(0).pipeline(&lines.map(String::from));
     assert_eq!(replies[3], Reply::Array(vec![Reply::Integer(1); 2]));
 }
+
+#[test]
+fn waitaof_in_a_transaction_does_not_report_uncommitted_writes_as_synced() {
+    let cluster = Cluster::start(1);
+    let replies =
+        cluster.client(0).pipeline(&["MULTI", "SET k v", "WAITAOF 1 0 0", "EXEC"].map(String::from));
+    assert_eq!(replies[3], Reply::Array(vec![Reply::ok(), Reply::Array(vec![Reply::Integer(0); 2])]));
+}

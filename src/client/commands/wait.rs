@@ -57,7 +57,8 @@ pub async fn waitaof(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         }
         FsyncPolicy::EverySecond | FsyncPolicy::No => 0,
     };
-    let is_synced_locally = local_syncs_required == 1 && cx.sync_wal().await;
+    // A transaction's writes reach the log only when it commits, so a sync now would not cover them.
+    let is_synced_locally = local_syncs_required == 1 && cx.transaction().is_none() && cx.sync_wal().await;
     Ok(Reply::Array(vec![Reply::Integer(is_synced_locally.into()), Reply::count(replicas)]))
 }
 
