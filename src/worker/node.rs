@@ -146,7 +146,7 @@ impl Node {
         std::thread::sleep(store.startup_delay(UnixMillis(wall_us() / 1_000)));
         let clock = HybridClock::new(config.max_clock_skew_ms);
         clock.set_trusted(false);
-        clock.raise_to(store.clock_ceiling());
+        clock.raise_to(store.startup_timestamp());
         // Use the local wall clock until it has been compared with the peers' clocks.
         let (start_instant, started_at_us) = (Instant::now(), wall_us());
         clock.set_offset(i64::try_from(started_at_us).unwrap_or(i64::MAX));
@@ -156,9 +156,6 @@ impl Node {
                 ahead_ms = clock.ahead_ms(started_at),
                 "this node's wall clock is behind the timestamps that it assigned before the restart"
             );
-        }
-        for flush_version in topology.iter().flat_map(|topology| topology.flush_versions.values()) {
-            clock.raise_to(flush_version.hlc);
         }
         let rings = topology.as_ref().map(|topology| topology.plan.rings()).unwrap_or_default();
         let nonce = murmur3_128(
@@ -538,6 +535,19 @@ mod tests {
         store.meta_put(META_TOPOLOGY, &topology.encode()).unwrap();
         let node = Node::new(config, store, vec![mailbox().0]).unwrap();
         assert_eq!(node.store.flush_version(2), flush_version);
+        assert!(node.clock.latest() >= flush_version.hlc);
+    }
+
+    /// A nearly full disk may have space for the flush versions, but not for the larger topology.
+    #[test]
+    fn the_clock_resumes_after_a_flush_version_that_the_stored_topology_lacks() {
+        let config = Config { workers: 1, ..Config::default() };
+        let in_one_hour_ms = wall_us() / 1_000 + 3_600_000;
+        let flush_version = Version { hlc: Hlc(in_one_hour_ms << 16), node: 1 };
+        let store = Store::in_memory();
+        store.meta_put(META_TOPOLOGY, &Topology::bootstrap(1, &config.cluster_name, 3, []).encode()).unwrap();
+        store.set_flush_versions(&[Version::ZERO, flush_version]).unwrap();
+        let node = Node::new(config, store, vec![mailbox().0]).unwrap();
         assert!(node.clock.latest() >= flush_version.hlc);
     }
 }

@@ -126,6 +126,15 @@ impl Store {
         Hlc(self.clock_ceiling.load(Ordering::Acquire))
     }
 
+    /// The timestamp from which a starting node's hybrid logical clock must resume: the greatest of the
+    /// [clock ceiling](Store::clock_ceiling) and the flush versions.
+    ///
+    /// A flush version can exceed the ceiling, for example if the disk had no space left to raise the
+    /// ceiling. A write with a lower timestamp would be acknowledged, but would count as flushed.
+    pub fn startup_timestamp(&self) -> Hlc {
+        self.flush_versions.all().iter().map(|version| version.hlc).fold(self.clock_ceiling(), Hlc::max)
+    }
+
     /// How long a process that has opened this store at `now` must wait before it contacts its peers. The
     /// delay is at most 400 ms.
     ///

@@ -196,9 +196,6 @@ impl Node {
         self.incarnation = incarnation;
         let id = node_id(self.index);
         let hlc = Arc::new(HybridClock::default());
-        if env.bug != Some(PlantedBug::ClockCeilingForgotten) {
-            hlc.raise_to(store.clock_ceiling());
-        }
         hlc.set_trusted(false);
         let now = env.queue.now();
         hlc.set_offset(self.clock.read_us(now).cast_signed() - now.cast_signed());
@@ -211,7 +208,9 @@ impl Node {
             lose_hints(&store);
         }
         let Some(topology) = membership::load_topology(&store, id, incarnation, env) else { return false };
-        topology.flush_versions.values().for_each(|flush_version| hlc.raise_to(flush_version.hlc));
+        if env.bug != Some(PlantedBug::ClockCeilingForgotten) {
+            hlc.raise_to(store.startup_timestamp());
+        }
         let rings = env.rings(&topology.plan);
         let log = store.transaction_log().expect("the in-memory disk is readable");
         let log = if env.bug == Some(PlantedBug::IntentLostInCrash) { BTreeMap::new() } else { log };
