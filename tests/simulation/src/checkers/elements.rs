@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_cluster::level::Consistency;
 use gyre_protocol::Reply;
-use gyre_storage::{ElementId, ElementKind, Record};
+use gyre_storage::{ElementId, ElementKind, Record, Version};
 
 use super::journal::last_marker_tag;
 use super::{SurvivalGuarantee, Verdict, ensure};
@@ -22,8 +22,8 @@ use crate::history::{Action, Operation, OperationStatus};
 /// The maximum number of members that clients may add to one key.
 const MEMBERS_MAX: usize = 300;
 
-/// The element ID of each member, by the tag of the operation that added it.
-type ElementIds = BTreeMap<u64, ElementId>;
+/// The element ID and version of each member, by the tag of the operation that added it.
+type ElementIds = BTreeMap<u64, (ElementId, Version)>;
 
 /// The additions and removals that a read must observe.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +42,7 @@ impl ElementLowerBound {
             let elements = record.elements();
             elements
                 .zip(element_ids.get(&member))
-                .is_some_and(|(elements, element_id)| elements.get(*element_id).is_some())
+                .is_some_and(|(elements, (element_id, _))| elements.get(*element_id).is_some())
         };
         self.added.retain(|member| is_replicated(&|record| reflects_addition(record, *member, element_ids)));
         self.removed.retain(|member| {
@@ -303,10 +303,36 @@ impl ElementChecker {
 }
 
 /// Whether `record` reflects the addition of `member`: it contains the member, the member's tombstone, or a
-/// trim watermark that covers the member.
+/// trim watermark that supersedes the member.
 fn reflects_addition(record: &Record, member: u64, element_ids: &ElementIds) -> bool {
     let elements = record.elements().zip(element_ids.get(&member));
-    elements.is_some_and(|(elements, element_id)| {
-        elements.version_of(*element_id).is_some() || elements.is_below_watermark(*element_id)
+    elements.is_some_and(|(elements, &(id, version))| {
+        // A position can be reused below an older watermark, which then does not remove the member.
+        let is_superseded = || !elements.clone().put(id, version, Some(&[0]));
+        elements.version_of(id).is_some() || elements.is_below_watermark(id) && is_superseded()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_storage::{Body, Cell, Hlc, KeyRef, LIST_MIDDLE, Row};
+
+    use super::*;
+
+    #[test]
+    fn a_trim_watermark_is_evidence_only_of_members_that_are_older() {
+        let version = |hlc| Version { hlc: Hlc(hlc), node: 1 };
+        let record = Record::from_row(&Row {
+            key: KeyRef::new(0, b"queue"),
+            // The watermark of actor 0 for the right side of the list.
+            cell: Cell::Element { id: ElementId { kind: ElementKind::Metadata, raw: 2 << 64 } },
+            version: version(5),
+            expiry: None,
+            body: Body::Value(&u64::MAX.to_be_bytes()),
+        });
+        let id = ElementId { kind: ElementKind::List, raw: u128::from(LIST_MIDDLE) << 64 };
+        let element_ids = ElementIds::from([(1, (id, version(4))), (2, (id, version(6)))]);
+        assert!(reflects_addition(&record, 1, &element_ids));
+        assert!(!reflects_addition(&record, 2, &element_ids));
+    }
 }

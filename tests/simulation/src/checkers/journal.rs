@@ -52,8 +52,8 @@ struct KeyRows {
     dots: BTreeMap<u64, Dot>,
     /// The hash of each sibling's value.
     sibling_hashes: BTreeMap<Dot, u64>,
-    /// The ID of the element that each operation added.
-    element_ids: BTreeMap<u64, ElementId>,
+    /// The ID and version of the element that each operation added.
+    element_ids: BTreeMap<u64, (ElementId, Version)>,
 }
 
 impl KeyRows {
@@ -211,9 +211,9 @@ impl Journal {
         &self.keys[key].dots
     }
 
-    /// The IDs of a key's current and former elements, each indexed by the tag of the operation that added
-    /// the element.
-    pub(crate) fn element_ids(&self, key: usize) -> &BTreeMap<u64, ElementId> {
+    /// The IDs and versions of a key's current and former elements, each indexed by the tag of the operation
+    /// that added the element.
+    pub(crate) fn element_ids(&self, key: usize) -> &BTreeMap<u64, (ElementId, Version)> {
         &self.keys[key].element_ids
     }
 
@@ -225,11 +225,11 @@ impl Journal {
         else {
             return;
         };
-        for PatchedElement { id: element_id, content, .. } in
+        for PatchedElement { id: element_id, version, content } in
             Patch::decode(patch, row.version).unwrap_or_default()
         {
             let tag = content.and_then(last_marker_tag);
-            self.keys[key].element_ids.extend(tag.map(|tag| (tag, element_id)));
+            self.keys[key].element_ids.extend(tag.map(|tag| (tag, (element_id, version))));
         }
     }
 
