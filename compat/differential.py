@@ -113,10 +113,30 @@ class ServerPair:
             # The first reply is the one to HELLO, which describes the server and therefore always differs.
             if index == 0 or redis_reply == gyre_reply or is_allowed(command, redis_reply, gyre_reply):
                 continue
+            if is_encoding_after_bit_write(commands[: index + 1], redis_reply, gyre_reply):
+                continue
             if not (self.is_newer_than_7_0 and is_valkey_difference(command, redis_reply, gyre_reply)):
                 # Do not count the three commands that were prepended above.
                 return index - 3, redis_reply, gyre_reply
         return None
+
+
+def is_encoding_after_bit_write(commands, redis_reply, gyre_reply):
+    """Whether the last of `commands` is an OBJECT ENCODING whose replies may differ because an earlier SETBIT or
+    BITFIELD changed no bit. Redis then converts the string to `raw`, whereas Gyre writes nothing.
+    """
+    written_keys = set()
+    for name, *args in commands:
+        if name.upper() in (b"SETBIT", b"BITFIELD"):
+            written_keys.update(args[:1])
+        elif name.upper() in (b"COPY", b"RENAME", b"RENAMENX") and written_keys.intersection(args[:1]):
+            written_keys.update(args[1:2])
+    return (
+        [arg.upper() for arg in commands[-1][:2]] == [b"OBJECT", b"ENCODING"]
+        and redis_reply == b"$3\r\nraw\r\n"
+        and gyre_reply in (b"$3\r\nint\r\n", b"$6\r\nembstr\r\n")
+        and commands[-1][-1] in written_keys
+    )
 
 
 def send_commands(server, commands):

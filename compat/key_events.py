@@ -32,8 +32,8 @@ EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE",
 ABORTED = b"EXEC aborted"
 # Redis caches the count in the value. Gyre has no such cache, so only Redis aborts.
 ABORT_ONLY_IN_REDIS = {b"PFCOUNT"}
-# Redis does not count a change of a string's encoding or of a stream's last ID as a write, so only Gyre aborts.
-ABORT_ONLY_IN_GYRE = {b"BITFIELD", b"SETBIT", b"XSETID"}
+# Redis does not count a change of a stream's last ID as a write, so only Gyre aborts.
+ABORT_ONLY_IN_GYRE = {b"XSETID"}
 
 
 def main():

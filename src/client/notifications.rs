@@ -324,7 +324,7 @@ mod tests {
             ("SET k 1 PX 800", &first_value, &expiring, "$:set g:expire "),
             ("SET k 1 NX", &first_value, &first_value, ""),
             ("SET k 1 PXAT 1", &absent, &deleted, ""),
-            ("SETBIT k 0 0", &first_value, &record(2, Some(b"1"), None), ""),
+            ("SETBIT k 0 0", &first_value, &first_value, ""),
             ("SETBIT k 6 1", &first_value, &record(2, Some(b"3"), None), "$:setbit "),
             ("DECR k", &second_value, &first_value, "$:incrby "),
             ("SREM k a", &first_value, &deleted, "s:srem g:del "),

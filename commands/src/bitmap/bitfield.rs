@@ -20,7 +20,7 @@ use crate::value::{rmw, with_string};
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Bitmap.command("bitfield", -2, Handler::Keys(|cx, args| Box::pin(bitfield(cx, args))))
         .flags("write denyoom").key_specs(&[key("RW access update variable_flags")])
-        .variable_key_flags(bitfield_key_flags).events('$', |log| log.bits_set())
+        .variable_key_flags(bitfield_key_flags).events('$', |log| log.updated("setbit"))
         .arguments("key [operation:<GET get-block:(encoding offset:integer)|write:([OVERFLOW overflow-block:<WRAP|SAT|FAIL>] write-operation:<SET set-block:(encoding offset:integer value:integer)|INCRBY incrby-block:(encoding offset:integer increment:integer)>)>...]")
         .since("3.2.0").complexity("O(M) for M operations; if any of them writes, add the cost of a SETBIT")
         .summary("Read, write or increment integers of up to 64 bits that are packed into a string"),

@@ -22,7 +22,7 @@ use bits::{BitOperation, BitRange, BitopAccumulator, RangeUnit, is_backward};
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Bitmap.command("setbit", 4, Handler::Key(setbit))
         .flags("write denyoom").key_specs(&[key("RW access update")])
-        .events('$', |log| log.bits_set())
+        .events('$', |log| log.updated("setbit"))
         .arguments("key offset:integer value:integer").since("2.2.0")
         .complexity("O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks")
         .summary("Write one bit, padding the string with zeros as needed, and reply with the old bit"),

@@ -86,8 +86,7 @@ impl<'a> StringEditor<'a> {
         string.extend_from_slice(current);
         string.resize(length, 0);
         let result = write(&mut string, &|offset| offset);
-        let is_unchanged =
-            !self.always_writes && whole_value.is_none_or(LiveValue::is_raw) && string == current;
+        let is_unchanged = !self.always_writes && string == current;
         (
             (!is_unchanged)
                 .then(|| LiveValue::row_with_value(whole_value, string, Some(StringEncoding::Raw), self.now)),

@@ -40,9 +40,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use gyre_storage::siblings::Dot;
-use gyre_storage::{
-    Body, Cell, EMBSTR_BYTES_MAX, KeyRef, Patch, Record, Row, StringEncoding, UnixMillis, ValueView, Version,
-};
+use gyre_storage::{Body, Cell, KeyRef, Patch, Record, Row, StringEncoding, UnixMillis, ValueView, Version};
 
 use edit::StringEditor;
 
@@ -443,11 +441,6 @@ impl<'a> LiveValue<'a> {
         };
         let (encoding, expiry) = (record.encoding(now), record.expiry(now));
         Some(LiveValue { value, encoding, expiry, has_siblings: record.has_siblings() })
-    }
-
-    /// Whether Redis would store the value in the `raw` encoding, as it does after an in-place edit.
-    fn is_raw(&self) -> bool {
-        self.encoding == Some(StringEncoding::Raw) || self.value.len() > EMBSTR_BYTES_MAX
     }
 
     /// A register row that holds `value`. The row keeps the expiry of `live_value`, if the key exists.

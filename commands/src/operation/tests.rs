@@ -203,8 +203,14 @@ fn a_string_cannot_grow_past_bytes_max_or_the_global_limit() {
 }
 
 #[test]
+fn a_setbit_that_changes_no_bit_writes_no_row() {
+    let effect = apply(&Rmw::SetBit { offset: 3, bit: true }, &string(b"17", None), NOW, ACTOR);
+    assert!(effect.unwrap().row.is_none());
+}
+
+#[test]
 fn string_encodings_match_redis() {
-    let edits = [append(b""), set_range(0, b"1"), Rmw::SetBit { offset: 3, bit: true }];
+    let edits = [append(b""), set_range(0, b"1"), Rmw::SetBit { offset: 6, bit: true }];
     let raw = record_after(edits[1], &Record::ABSENT).0;
     for record in edits.map(|edit| record_after(edit, &string(b"17", Some(SOON))).0) {
         assert_eq!(record.encoding(NOW), Some(StringEncoding::Raw));

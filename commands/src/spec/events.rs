@@ -5,7 +5,7 @@
 //! A *class* is a letter of `notify-keyspace-events`, such as `l` for lists.
 
 use gyre_protocol::Args;
-use gyre_storage::{EMBSTR_BYTES_MAX, Elements, Record, UnixMillis, ValueView};
+use gyre_storage::{Elements, Record, UnixMillis};
 
 use super::event_classes::NotificationFlags;
 use crate::collection::CollectionCommand;
@@ -71,19 +71,6 @@ pub struct KeyTransition<'a> {
 impl KeyTransition<'_> {
     fn is_changed(&self, now: UnixMillis) -> bool {
         self.before.digest() != self.after.digest() && (self.before.is_live(now) || self.after.is_live(now))
-    }
-
-    /// Whether the key holds the same string as before, and that string is short enough that its encoding (as
-    /// in `OBJECT ENCODING`) is not always `raw`.
-    fn has_same_short_string(&self, now: UnixMillis) -> bool {
-        self.after.text(now).is_some_and(|after| {
-            after.len() <= EMBSTR_BYTES_MAX
-                && self
-                    .before
-                    .view(now)
-                    .and_then(ValueView::text)
-                    .is_some_and(|before| *before == *after.get(0..after.len()))
-        })
     }
 
     /// Whether `count` is higher after the command than before.
@@ -176,13 +163,6 @@ impl<'a> EventLog<'a> {
             if key.after.expiry(now).is_some() && !keeps_expiry {
                 self.push(GENERIC, "expire", key);
             }
-        }
-    }
-
-    /// Emits `setbit`, unless the command has changed only the string's encoding.
-    pub fn bits_set(&mut self) {
-        if !self.keys.iter().any(|key| key.has_same_short_string(self.now)) {
-            self.updated("setbit");
         }
     }
 
