@@ -132,7 +132,8 @@ compat: build ## compare Gyre's replies with those of redis-server, and test exi
 	for variant in $(DIFFERENTIAL_VARIANTS); do \
 		python3 compat/differential.py --binary $(GYRE) --rounds 30 $$variant || exit 1; done
 	for server in $$(scripts/newer-references.sh redis-server=7.2.11); do \
-		python3 compat/key_events.py --binary $(GYRE) --redis $$server || exit 1; done
+		python3 compat/key_events.py --binary $(GYRE) --redis $$server && \
+		python3 compat/key_events.py --binary $(GYRE) --redis $$server --nodes 5 --rounds 60 || exit 1; done
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')
 	python3 compat/suite.py --binary $(GYRE) --quick
 	python3 compat/run.py --binary $(GYRE) --entries 1 --quick --client redis-cli --client redis-py --client ioredis

@@ -41,32 +41,74 @@ const INLINE_MATCHING_COST_MAX: usize = 1 << 16;
 /// The interval at which a waiting publisher checks the queues again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Publishes a message, and returns the number of its recipients in the cluster.
-pub async fn publish(
-    worker: &Rc<Worker>,
-    shared: &Arc<SharedState>,
-    (kind, channel): (SubscriptionKind, &[u8]),
-    message: &[u8],
-) -> Result<u64, Failure> {
-    while shared.delivery_queues.is_congested() {
-        tokio::time::sleep(POLL_INTERVAL).await;
+/// Publishes a sequence of messages, which every subscriber receives in that order.
+///
+/// A link delivers messages in order, but a message that another node relays or publishes uses other links.
+/// Before such a message is sent, the subscribers' nodes must therefore confirm the earlier ones.
+pub struct Publisher<'a> {
+    worker: &'a Rc<Worker>,
+    shared: &'a Arc<SharedState>,
+    /// The nodes that may not have received all messages yet.
+    unconfirmed_nodes: BTreeSet<NodeId>,
+}
+
+impl<'a> Publisher<'a> {
+    pub fn new(worker: &'a Rc<Worker>, shared: &'a Arc<SharedState>) -> Publisher<'a> {
+        Publisher { worker, shared, unconfirmed_nodes: BTreeSet::new() }
     }
-    yield_before_matching(shared, kind, channel).await;
-    match replica_to_query(worker, shared, channel) {
-        None => Ok(fan_out(worker, shared, (kind, channel), message).await),
-        Some(replica) => {
-            match query_nodes(
-                worker,
-                vec![replica],
-                &PubSubMessage::Publish { kind, channel, payload: message },
-            )
-            .await[..]
-            {
-                [PubSubResponse::Number(client_count)] => Ok(client_count),
-                // The outcome is unknown: the message may have been delivered.
-                _ => Err(Failure::Timeout { needed: 1, acked: 0 }),
-            }
+
+    /// Publishes a message, and returns the number of its recipients in the cluster.
+    ///
+    /// # Errors
+    /// [`Failure::Timeout`] if the relaying node did not respond. The message may have been delivered.
+    pub async fn publish(
+        &mut self,
+        (kind, channel): (SubscriptionKind, &[u8]),
+        message: &[u8],
+    ) -> Result<u64, Failure> {
+        while self.shared.delivery_queues.is_congested() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+        yield_before_matching(self.shared, kind, channel).await;
+        let Some(replica) = replica_to_query(self.worker, self.shared, channel) else {
+            return Ok(self.fan_out((kind, channel), message).await);
+        };
+        self.confirm().await;
+        let request = PubSubMessage::Publish { kind, channel, payload: message };
+        match query_nodes(self.worker, vec![replica], &request).await[..] {
+            [PubSubResponse::Number(client_count)] => Ok(client_count),
+            _ => Err(Failure::Timeout { needed: 1, acked: 0 }),
+        }
+    }
+
+    /// Waits until the subscribers' nodes have received all messages, or have become unresponsive. A message
+    /// that any node publishes afterward cannot overtake them.
+    pub async fn confirm(&mut self) {
+        if !self.unconfirmed_nodes.is_empty() {
+            let nodes = Vec::from_iter(std::mem::take(&mut self.unconfirmed_nodes));
+            query_nodes(self.worker, nodes, &PubSubMessage::Barrier).await;
+        }
+    }
+
+    /// Sends a message to all subscribers in the cluster, and returns the number of subscribers.
+    async fn fan_out(&mut self, (kind, channel): (SubscriptionKind, &[u8]), message: &[u8]) -> u64 {
+        let (worker, shared) = (self.worker, self.shared);
+        // Wait like a large request, which waits at a much lower queue size than a small one. Publishers
+        // therefore cannot fill a peer's send queue to the point where reads and writes have to wait.
+        worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
+        let Recipients { recipient_count: client_count, nodes, local_groups } =
+            shared.pubsub.lock().recipients(kind, channel);
+        queue_for_local_subscribers(worker, shared, local_groups, (kind, channel), message);
+        let request = PubSubMessage::Deliver { kind, channel, payload: message };
+        if is_chunked(channel, message) {
+            let target_count = nodes.len();
+            let acked_count = query_nodes(worker, nodes, &request).await.len();
+            (acked_count..target_count).for_each(|_| shared.delivery_queues.record_dropped_message());
+        } else {
+            worker.step(|tick| send_one_way(tick, shared, &nodes, &request));
+            self.unconfirmed_nodes.extend(nodes);
+        }
+        client_count as u64
     }
 }
 
@@ -108,7 +150,7 @@ fn replica_to_query(worker: &Rc<Worker>, shared: &SharedState, name: &[u8]) -> O
 }
 
 /// Publishes a message if that is possible without waiting, and returns the number of its recipients.
-/// Otherwise returns `None`, and the caller must use [`publish`].
+/// Otherwise returns `None`, and the caller must use [`Publisher::publish`].
 pub fn try_publish(
     tick: &mut Tick<'_>,
     shared: &Arc<SharedState>,
@@ -131,31 +173,6 @@ pub fn try_publish(
     queue_for_local_subscribers(tick.worker, shared, local_groups, (kind, channel), message);
     send_one_way(tick, shared, &nodes, &PubSubMessage::Deliver { kind, channel, payload: message });
     Some(client_count as u64)
-}
-
-/// Sends a message to all subscribers in the cluster, and returns the number of subscribers.
-async fn fan_out(
-    worker: &Rc<Worker>,
-    shared: &Arc<SharedState>,
-    (kind, channel): (SubscriptionKind, &[u8]),
-    message: &[u8],
-) -> u64 {
-    // Treat every message as a large request when waiting for capacity in the send queues to peers. Large
-    // requests start to wait at a much lower queue size than small ones. Publishers therefore cannot fill a
-    // queue to the point where ordinary reads and writes have to wait.
-    worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
-    let Recipients { recipient_count: client_count, nodes, local_groups } =
-        shared.pubsub.lock().recipients(kind, channel);
-    queue_for_local_subscribers(worker, shared, local_groups, (kind, channel), message);
-    let request = PubSubMessage::Deliver { kind, channel, payload: message };
-    if is_chunked(channel, message) {
-        let target_count = nodes.len();
-        let acked_count = query_nodes(worker, nodes, &request).await.len();
-        (acked_count..target_count).for_each(|_| shared.delivery_queues.record_dropped_message());
-    } else {
-        worker.step(|tick| send_one_way(tick, shared, &nodes, &request));
-    }
-    client_count as u64
 }
 
 /// Whether the message is so long that it is sent to peers in chunks. Shorter messages can overtake a chunked
@@ -429,7 +446,9 @@ impl Connections {
                 let (worker, shared) = (Rc::clone(tick.worker), Arc::clone(shared));
                 let (channel, message) = (channel.to_vec(), message.to_vec());
                 spawn_local(async move {
-                    let client_count = fan_out(&worker, &shared, (kind, &channel), &message).await;
+                    let mut publisher = Publisher::new(&worker, &shared);
+                    let client_count = publisher.fan_out((kind, &channel), &message).await;
+                    publisher.confirm().await;
                     worker
                         .step(|tick| respond(tick, link, request_id, &PubSubResponse::Number(client_count)));
                 });

@@ -23,9 +23,10 @@ use gyre_storage::{
 };
 use tokio::sync::Notify;
 
+use crate::client::channels::Publisher;
+use crate::client::rpc;
 use crate::client::shared::SharedState;
 use crate::client::state::CommandContext;
-use crate::client::{channels, rpc};
 use crate::config::NotificationFlags;
 use crate::worker::Worker;
 use crate::worker::disk::blocking;
@@ -130,20 +131,20 @@ pub async fn notify_if_expired(worker: &Rc<Worker>, shared: &Arc<SharedState>, d
         Some(ExpiredKey { expiry, db, key })
     });
     if let Some(expired) = expired.await {
-        publish_expired(worker, shared, &expired).await;
+        let mut publisher = Publisher::new(worker, shared);
+        publish_expired(worker, &mut publisher, &expired).await;
+        publisher.confirm().await;
     }
 }
 
 /// Publishes an `expired` event, if this node is the key's primary and has not published the event yet.
-async fn publish_expired(worker: &Rc<Worker>, shared: &Arc<SharedState>, expired: &ExpiredKey) {
+async fn publish_expired(worker: &Rc<Worker>, publisher: &mut Publisher<'_>, expired: &ExpiredKey) {
     let (node, enabled) = (worker.node(), worker.config().notify_keyspace_events);
     if enabled.contains('x')
         && primary_of(worker, KeyRef::new(expired.db, &expired.key)) == Some(node.id)
         && node.store.expiry_log().claim(expired)
     {
-        for (channel, message) in event_messages(enabled, (expired.db, &expired.key), "expired") {
-            publish_event(worker, shared, &channel, &message).await;
-        }
+        publish_event(publisher, enabled, (expired.db, &expired.key), "expired").await;
     }
 }
 
@@ -157,16 +158,18 @@ async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys:
         key.after = after;
     }
     let enabled = cx.node().config.load().notify_keyspace_events;
+    let mut publisher = Publisher::new(cx.worker(), cx.shared());
     for event in spec.events(args, &keys, cx.now()).iter().filter(|event| enabled.contains(event.class)) {
-        for (channel, message) in event_messages(enabled, (event.key.db, event.key.name), event.name) {
-            match cx.transaction() {
-                Some(transaction) => {
-                    transaction.state.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
-                }
-                None => publish_event(cx.worker(), cx.shared(), &channel, &message).await,
-            }
+        let key = (event.key.db, event.key.name);
+        let Some(transaction) = cx.transaction() else {
+            publish_event(&mut publisher, enabled, key, event.name).await;
+            continue;
+        };
+        for (channel, message) in event_messages(enabled, key, event.name) {
+            transaction.state.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
         }
     }
+    publisher.confirm().await;
 }
 
 /// The channel and payload of each message that announces `event`. The letters `K` and `E` of
@@ -183,15 +186,24 @@ fn event_messages(
     enabled.map(|(_, channel, message)| (channel, message.to_vec())).collect()
 }
 
-async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: &[u8], message: &[u8]) {
-    // Notifications are delivered at most once, so a failure is not retried.
-    let _ = channels::publish(worker, shared, (SubscriptionKind::Channel, channel), message).await;
+/// Publishes the messages that announce `event` for `key`.
+async fn publish_event(
+    publisher: &mut Publisher<'_>,
+    enabled: NotificationFlags,
+    key: (u8, &[u8]),
+    event: &str,
+) {
+    for (channel, message) in event_messages(enabled, key, event) {
+        // Notifications are delivered at most once, so a failure is not retried.
+        let _ = publisher.publish((SubscriptionKind::Channel, &channel), &message).await;
+    }
 }
 
 /// Polls for expired keys for as long as the node runs, and publishes their `expired` events. Also adds the
 /// expired keys to the store's change log (its list of recently changed keys), so that clients that have
 /// those keys in their client-side caches receive invalidations.
 pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topology_changed: Rc<Notify>) {
+    let mut publisher = Publisher::new(&worker, &shared);
     let mut checked_until = worker.now().wall;
     let (expiry_log, mut watermark) = (worker.node().store.expiry_log(), checked_until);
     loop {
@@ -220,7 +232,7 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
             resume_from = next_cursor;
             for expired in keys {
                 worker.node().store.record_expired(KeyRef::new(expired.db, &expired.key));
-                publish_expired(&worker, &shared, &expired).await;
+                publish_expired(&worker, &mut publisher, &expired).await;
             }
         }
         // The poll above misses keys that were overwritten just after they expired.
@@ -228,7 +240,7 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
             // A write whose timestamp is ahead of the local clock may have replaced a key that was still
             // live.
             if expired.expiry <= worker.now().wall {
-                publish_expired(&worker, &shared, &expired).await;
+                publish_expired(&worker, &mut publisher, &expired).await;
             }
         }
         if publishes_events {
@@ -255,12 +267,10 @@ fn read_without_elements(store: &Store, db: u8, key: &[u8]) -> Result<Record, St
 pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, key: &[u8]) {
     let enabled_events = worker.config().notify_keyspace_events;
     if enabled_events.contains('e') {
-        for (channel, message) in event_messages(enabled_events, (db, key), "evicted") {
-            let (worker, shared) = (Rc::clone(worker), Arc::clone(shared));
-            tokio::task::spawn_local(
-                async move { publish_event(&worker, &shared, &channel, &message).await },
-            );
-        }
+        let (worker, shared, key) = (Rc::clone(worker), Arc::clone(shared), key.to_vec());
+        tokio::task::spawn_local(async move {
+            publish_event(&mut Publisher::new(&worker, &shared), enabled_events, (db, &key), "evicted").await;
+        });
     }
 }
 

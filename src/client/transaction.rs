@@ -47,16 +47,19 @@ impl AttemptState {
     /// on the same keys wait for this, so a request's remaining messages are dropped after
     /// `script-timeout-ms`.
     async fn publish_messages(&self, cx: &CommandContext) {
+        let mut publisher = channels::Publisher::new(cx.worker(), cx.shared());
         for request_messages in self.messages.take().chunk_by(|one, next| one.request_id == next.request_id) {
             let (started_at, timeout) = (Instant::now(), cx.node().config.load().script_timeout());
             for PendingMessage { kind, channel, message, .. } in request_messages {
                 if started_at.elapsed() >= timeout {
                     cx.shared().delivery_queues.record_dropped_message();
                 } else {
-                    let _ = channels::publish(cx.worker(), cx.shared(), (*kind, channel), message).await;
+                    let _ = publisher.publish((*kind, channel), message).await;
                 }
             }
         }
+        // The client's next transaction may publish from another node.
+        publisher.confirm().await;
     }
 }
 

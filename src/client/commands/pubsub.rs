@@ -114,7 +114,7 @@ pub async fn publish(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKi
         return Ok(number(channels::recipient_count(cx.worker(), cx.shared(), kind, args.get(1)).await));
     }
     let subscriber_count =
-        channels::publish(cx.worker(), cx.shared(), (kind, args.get(1)), args.get(2)).await?;
+        channels::Publisher::new(cx.worker(), cx.shared()).publish((kind, args.get(1)), args.get(2)).await?;
     Ok(number(subscriber_count))
 }
 
