@@ -26,7 +26,7 @@ BLPOP key key 0.001|BRPOP key 0.001|BLMOVE key key side side 0.001|BRPOPLPUSH ke
 BZPOPMIN key key 0.001|BZPOPMAX key 0.001|BZMPOP 0.001 2 key key MAX
 """)
 # Gyre computes events only if a command can cause one of an enabled class, so the classes vary.
-EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE", b"xE"]
+EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE", b"xE", b"mE", b"AnEm"]
 # The known differences, which docs/pubsub.md and docs/transactions.md list. The differences of each set are
 # accepted in one direction only.
 ABORTED = b"EXEC aborted"
@@ -34,6 +34,8 @@ ABORTED = b"EXEC aborted"
 ABORT_ONLY_IN_REDIS = {b"PFCOUNT"}
 # Redis does not count a change of a stream's last ID as a write, so only Gyre aborts.
 ABORT_ONLY_IN_GYRE = {b"XSETID"}
+# Gyre publishes no `keymiss` for commands that can block, or for any command that fails.
+KEY_MISS_ONLY_IN_REDIS = {b"XREAD", b"XREADGROUP"}
 
 
 def main():
@@ -117,6 +119,8 @@ class ObserverPair:
                 # Only one server has run the command, so their data may differ from here on.
                 break
             self.compared_count += 1
+            if redis_reply.startswith(b"-") or commands[index][0].upper() in KEY_MISS_ONLY_IN_REDIS:
+                redis_effects = [effect for effect in redis_effects if b":keymiss " not in effect]
             if redis_effects != gyre_effects and not is_known_difference(commands[index][0].upper(), redis_effects, gyre_effects):
                 return index, redis_effects, gyre_effects
         return None

@@ -15,7 +15,7 @@ use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::records::Records;
 use crate::spec::key_spec::{key, keys};
-use crate::spec::{CommandSpec, Group, Handler};
+use crate::spec::{CommandSpec, Group, Handler, Traits};
 use crate::value::{string_of, write};
 
 #[rustfmt::skip]
@@ -27,12 +27,14 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Record elements in a HyperLogLog sketch, which estimates the number of distinct elements; concurrent additions on different nodes are merged"),
     Group::Hyperloglog.command("pfcount", -2, Handler::Keys(|cx, args| Box::pin(pfcount(cx, args))))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RW access")])
+        .with(Traits::KEY_MISS_ON_WRITE)
         .arguments("key...").since("2.8.9")
         .complexity("O(K) for K keys; each call reads all 12 KiB of every sketch")
         .summary("Estimate how many distinct elements were recorded in one or more sketches"),
     Group::Hyperloglog.command("pfmerge", -2, Handler::Keys(|cx, args| Box::pin(pfmerge(cx, args))))
         .flags("write denyoom").key_specs(&[key("RW access insert"), keys(2, -1, 1, "RO access")])
         .events('$', |log| log.touched("pfadd"))
+        .with(Traits::KEY_MISS_ON_WRITE)
         .arguments("destkey:key [sourcekey:key...]").since("2.8.9")
         .complexity("O(K) for K keys; each call reads all 12 KiB of every sketch")
         .summary("Merge source sketches into the destination sketch, which then estimates the size of their union"),

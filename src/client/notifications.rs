@@ -61,18 +61,19 @@ pub async fn run_and_notify(
     reply
 }
 
-/// The database and name of each key that `command` accesses.
+/// The database and name of each key that `command` accesses, and whether its absence causes `keymiss`.
 fn keys_of<'a>(
     cx: &CommandContext,
     command: &CommandSpec,
     spec: &EventSpec,
     args: Args<'a>,
-) -> Vec<(u8, &'a [u8])> {
-    let mut keys = Vec::from_iter(command.keys(args).map(|(index, _)| (cx.db(), args.arg(index))));
+) -> Vec<(u8, &'a [u8], bool)> {
+    let key = |(index, flags)| (cx.db(), args.arg(index), command.reports_miss(flags));
+    let mut keys = Vec::from_iter(command.keys_with_access(args).map(key));
     // `MOVE` and `COPY ... DB` write their last key in another database.
     let target_db =
         (spec.target_db)(args).and_then(|db| parse_database(db, cx.node().config.load().databases).ok());
-    keys.extend(target_db.zip(keys.last().map(|&(_, name)| name)));
+    keys.extend(target_db.zip(keys.last().copied()).map(|(db, (_, name, _))| (db, name, false)));
     keys
 }
 
@@ -80,13 +81,13 @@ fn keys_of<'a>(
 async fn read_before<'a>(
     cx: &CommandContext,
     spec: &EventSpec,
-    keys: Vec<(u8, &'a [u8])>,
+    keys: Vec<(u8, &'a [u8], bool)>,
 ) -> Option<Vec<KeyTransition<'a>>> {
     if let Some(transaction) = cx.transaction() {
-        transaction.preload(cx, keys.iter().map(|&(db, name)| KeyRef::new(db, name))).await;
+        transaction.preload(cx, keys.iter().map(|&(db, name, _)| KeyRef::new(db, name))).await;
     }
     let (mut changes, mut seen) = (Vec::with_capacity(keys.len()), BTreeSet::new());
-    for (db, name) in keys {
+    for (db, name, reports_miss) in keys {
         let (before, is_repeated) = (cx.peek(db, name).await?, !seen.insert((db, name)));
         if before.expired_at(cx.now()).is_some() {
             request_expired_event(cx, KeyRef::new(db, name)).await;
@@ -100,6 +101,7 @@ async fn read_before<'a>(
             db,
             name,
             is_repeated,
+            reports_miss,
             before,
             after: Record::ABSENT,
             count_before,
@@ -359,6 +361,7 @@ mod tests {
                 db: 0,
                 name: b"k",
                 is_repeated: false,
+                reports_miss: false,
                 before: before.clone(),
                 after: after.clone(),
             }];

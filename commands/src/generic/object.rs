@@ -11,7 +11,7 @@ use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::spec::key_spec::keys;
-use crate::spec::{CommandSpec, Group, Handler};
+use crate::spec::{CommandSpec, Group, Handler, Traits};
 use crate::value::collection_of;
 
 #[rustfmt::skip]
@@ -19,6 +19,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Server.container("memory").since("4.0.0").summary("Show the memory usage of keys"),
     Group::Server.command("memory|usage", -3, Handler::Keys(|cx, args| Box::pin(memory_usage(cx, args))))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO")])
+        .with(Traits::NO_KEY_MISS)
         .arguments("key [SAMPLES count:integer]").since("4.0.0")
         .summary("Report roughly how many bytes a key takes in one replica's row cache; SAMPLES is ignored"),
     Group::Server.help("memory|help").since("4.0.0"),
@@ -26,21 +27,25 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Generic.command("object|encoding", 3,
         Handler::Keys(|cx, args| Box::pin(object(cx, args, ObjectSubcommand::Encoding))))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO")]).tips(&["nondeterministic_output"])
+        .with(Traits::NO_KEY_MISS)
         .arguments("key").since("2.2.3").complexity("O(N) for a list of N elements; O(1) for other types")
         .summary("Report the encoding that Redis would choose for this value"),
     Group::Generic.command("object|freq", 3,
         Handler::Keys(|cx, args| Box::pin(object(cx, args, ObjectSubcommand::Frequency))))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO")]).tips(&["nondeterministic_output"])
+        .with(Traits::NO_KEY_MISS)
         .arguments("key").since("4.0.0")
         .summary("Reply with an error if the key exists, because Gyre does not expose access frequencies"),
     Group::Generic.command("object|idletime", 3,
         Handler::Keys(|cx, args| Box::pin(object(cx, args, ObjectSubcommand::IdleTime))))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO")]).tips(&["nondeterministic_output"])
+        .with(Traits::NO_KEY_MISS)
         .arguments("key").since("2.2.3")
         .summary("Show how many seconds ago a key was last written; reads do not reset this time"),
     Group::Generic.command("object|refcount", 3,
         Handler::Keys(|cx, args| Box::pin(object(cx, args, ObjectSubcommand::RefCount))))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO")]).tips(&["nondeterministic_output"])
+        .with(Traits::NO_KEY_MISS)
         .arguments("key").since("2.2.3")
         .summary("Reply 1 if the key exists, because values are never shared"),
     Group::Generic.help("object|help").since("6.2.0"),

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-/// Redis's flag letters in display order: the event classes, followed by the channel types `K` (keyspace) and
-/// `E` (keyevent). A letter's index in this string is the number of its bit in [`NotificationFlags`].
-const LETTERS: &str = "g$lshzxetdnKE";
+/// Redis's flag letters in display order: the channel types `K` (keyspace) and `E` (keyevent), and the event
+/// classes. A letter's index in this string is the number of its bit in [`NotificationFlags`].
+const LETTERS: &str = "g$lshzxetdnKEm";
 /// The alias `A` ("all") stands for this many letters at the start of [`LETTERS`].
 const ALIAS_LETTER_COUNT: usize = 10;
 /// The bit mask for the channel types `K` and `E`.
@@ -15,7 +15,7 @@ const CHANNEL_BITS: u16 = 0b11 << 11;
 pub struct NotificationFlags(u16);
 
 impl NotificationFlags {
-    /// Parses Redis's flag letters, in any order. Key miss events (`m`) are not supported.
+    /// Parses Redis's flag letters, in any order.
     pub fn parse(text: &str) -> Option<NotificationFlags> {
         let bit = |letter| match letter {
             'A' => Some((1 << ALIAS_LETTER_COUNT) - 1),
@@ -56,11 +56,11 @@ mod tests {
     #[test]
     fn flags_are_formatted_as_in_redis() {
         for (text, expected) in
-            [("", ""), ("gKE", "gKE"), ("$lshzxeKE", "$lshzxeKE"), ("KA", "AK"), ("EnAg", "AnE")]
+            [("", ""), ("gKE", "gKE"), ("$lshzxeKE", "$lshzxeKE"), ("KmA", "AKm"), ("EnAg", "AnE")]
         {
             assert_eq!(NotificationFlags::parse(text).unwrap().to_string(), expected);
         }
-        assert_eq!((NotificationFlags::parse("Km"), NotificationFlags::parse("K E")), (None, None));
+        assert_eq!((NotificationFlags::parse("Kq"), NotificationFlags::parse("K E")), (None, None));
         let events = NotificationFlags::parse("El").unwrap();
         assert!(
             events.is_enabled() && events.contains('l') && !events.contains('K') && !events.contains('s')

@@ -14,6 +14,8 @@ use crate::collection::CollectionCommand;
 const GENERIC: char = 'g';
 /// The class of the event `new`.
 const NEW_KEY: char = 'n';
+/// The class of the event `keymiss`.
+pub(super) const KEY_MISS: char = 'm';
 
 /// The events that a command causes.
 #[derive(Clone, Copy)]
@@ -30,6 +32,9 @@ pub struct EventSpec {
 }
 
 impl EventSpec {
+    /// The events of a command that changes nothing.
+    pub(super) const READ_ONLY: EventSpec = EventSpec::new(KEY_MISS, |_| {});
+
     /// `describe` adds the events of a successful command to the log. They have the given `class`, except for
     /// `new` and the generic events.
     pub const fn new(class: char, describe: fn(&mut EventLog<'_>)) -> EventSpec {
@@ -50,6 +55,9 @@ impl EventSpec {
         now: UnixMillis,
     ) -> Vec<KeyEvent<'a>> {
         let mut log = EventLog { args, keys, now, class: self.class, events: Vec::new() };
+        for key in keys.iter().filter(|key| key.reports_miss && !key.before.is_live(now)) {
+            log.push(KEY_MISS, "keymiss", key);
+        }
         (self.describe)(&mut log);
         log.events
     }
@@ -61,6 +69,8 @@ pub struct KeyTransition<'a> {
     pub name: &'a [u8],
     /// Whether an earlier argument names the same key.
     pub is_repeated: bool,
+    /// Whether the command causes `keymiss` if the key does not exist.
+    pub reports_miss: bool,
     pub before: Record,
     pub after: Record,
     /// The results of [`EventSpec::count`] before and after the command, if there is such a query.

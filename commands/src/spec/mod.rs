@@ -153,7 +153,24 @@ impl CommandSpec {
 
     /// The command's keyspace events, if any of them can be among the `enabled` ones.
     pub fn enabled_events(&self, enabled: NotificationFlags) -> Option<&EventSpec> {
+        if enabled.is_enabled()
+            && enabled.contains(events::KEY_MISS)
+            && self.keys.iter().any(|spec| self.reports_miss(spec.flags))
+        {
+            return Some(self.events.as_ref().unwrap_or(&EventSpec::READ_ONLY));
+        }
         self.events.as_ref().filter(|events| events.is_enabled(enabled))
+    }
+
+    /// Whether the command causes the event `keymiss` if a key with `key_flags` does not exist. A blocking
+    /// command does not, because it would repeat the event in each attempt.
+    pub fn reports_miss(&self, key_flags: KeyFlags) -> bool {
+        (key_flags.contains(KeyFlags::RO)
+            || key_flags.contains(KeyFlags::RW) && self.has(Traits::KEY_MISS_ON_WRITE))
+            && self.is_data_command()
+            && !self.runs_script()
+            && !self.flags.contains(Flags::BLOCKING)
+            && !self.has(Traits::NO_KEY_MISS)
     }
 
     /// Whether `arg_count`, which includes the command's name, satisfies the arity.

@@ -29,5 +29,9 @@ bitflags::bitflags! {
         const NODE_DIAGNOSTIC = 1 << 9;
         /// Changes its keys, although their key specs have the flag `RO` as in Redis.
         const WRITES_READ_ONLY_KEYS = 1 << 10;
+        /// Causes `keymiss` for its read-write keys (flag `RW`), and not only for its read-only keys.
+        const KEY_MISS_ON_WRITE = 1 << 11;
+        /// Causes no `keymiss`, although it has read-only keys.
+        const NO_KEY_MISS = 1 << 12;
     }
 }

@@ -18,12 +18,13 @@ use crate::limits::{
     check_group_or_consumer_name, check_pending_name_bytes, check_repetitions, pending_entries_max,
 };
 use crate::spec::key_spec::key;
-use crate::spec::{self, CommandSpec, Handler};
+use crate::spec::{self, CommandSpec, Handler, Traits};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec::Group::Stream.command("xack", -4, Handler::Collection(xack))
         .flags("write fast").key_specs(&[key("RW update")])
+        .with(Traits::KEY_MISS_ON_WRITE)
         .arguments("key group id...").since("5.0.0").complexity("O(M log N) for M IDs given and N entries")
         .summary("Confirm that entries were processed, so that the group no longer tracks them as pending"),
     spec::Group::Stream.command("xpending", -3, Handler::NamedCollection(xpending))

@@ -13,7 +13,7 @@ use crate::error::{CommandError, CommandResult};
 use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use crate::options::{self, SetOptions, TimeFormat};
 use crate::spec::key_spec::key;
-use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, KeyEnv, KeyFlags, KeyOp, KeyResult};
+use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, KeyEnv, KeyFlags, KeyOp, KeyResult, Traits};
 use crate::value::with_string;
 
 #[rustfmt::skip]
@@ -25,6 +25,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom").key_specs(&[key("RW access update variable_flags")])
         .variable_key_flags(set_key_flags).events('$', |log| log.strings_set(log.has_option(3, "KEEPTTL")))
         .expiry(ExpiryArgument::InOptions(3))
+        .with(Traits::KEY_MISS_ON_WRITE)
         .arguments("key value [condition:<NX|XX>] [GET] [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|KEEPTTL>]")
         .since("1.0.0")
         .summary("Write a string, replacing whatever the key holds; options add a condition or an expiry"),
@@ -47,15 +48,18 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::String.command("getset", 3, Handler::Key(getset))
         .flags("write denyoom fast").key_specs(&[key("RW access update")])
         .events('$', |log| log.strings_set(false))
+        .with(Traits::KEY_MISS_ON_WRITE)
         .arguments("key value").since("1.0.0").deprecated("6.2.0", "`SET ... GET`")
         .summary("Replace a string atomically, and reply with the old value"),
     Group::String.command("getdel", 2, Handler::Key(|_, _| Ok(KeyOp::rmw(Rmw::GetDelete))))
         .flags("write fast").key_specs(&[key("RW access delete")]).events('g', |log| log.replaced("del"))
+        .with(Traits::KEY_MISS_ON_WRITE)
         .arguments("key").since("6.2.0")
         .summary("Read a string and delete its key in one atomic step"),
     Group::String.command("getex", -2, Handler::Key(getex))
         .flags("write fast").key_specs(&[key("RW access update")]).events('g', |log| log.expiry_changed())
         .expiry(ExpiryArgument::InOptions(2))
+        .with(Traits::KEY_MISS_ON_WRITE)
         .arguments("key [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|PERSIST>]")
         .since("6.2.0")
         .summary("Read a string, and in the same step change or cancel its expiry"),
