@@ -306,6 +306,12 @@ impl KeyView {
         self.elements.get(id)
     }
 
+    /// Whether the key had a row for `id` before any change: the element, its tombstone, or a trim watermark.
+    pub(crate) fn has_stored_row(&self, id: ElementId) -> bool {
+        let stored = self.elements.original();
+        stored.version_of(id).is_some() || stored.is_below_watermark(id)
+    }
+
     /// Number of elements of the same kind as `id` that have a lower ID. This is the index that `id` has, or
     /// would have, in [`KeyView::iter`].
     pub fn index_of(&self, id: ElementId) -> usize {

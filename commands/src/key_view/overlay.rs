@@ -72,6 +72,10 @@ impl Overlay {
         self.changed.iter().map(|(id, element)| (*id, element.as_ref()))
     }
 
+    pub(super) fn original(&self) -> &Elements {
+        &self.original
+    }
+
     pub(super) fn get(&self, id: ElementId) -> Option<&Element> {
         self.changed.get(&id).map_or_else(|| self.original.get(id), Option::as_ref)
     }

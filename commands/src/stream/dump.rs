@@ -67,7 +67,7 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
     let key = &mut KeyView::new(Elements::default(), None, CommandEnv { now, actor: 0, random_seed: 0 });
     for entry in &stream.entries {
         let fields: Vec<&[u8]> = entry.fields_and_values.iter().map(Vec::as_slice).collect();
-        entry::add(key, Id(entry.id), &fields);
+        entry::add(key, Id(entry.id), None, &fields);
     }
     let last_id = entry::last_id(key).unwrap_or_default().max(Id(stream.last_id));
     let header = StreamHeader {

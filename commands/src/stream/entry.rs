@@ -3,9 +3,10 @@
 //!
 //! Every element has a name, such as a hash's field name. A stream entry needs none, so its name is used
 //! instead to store the *primary rank* of the node that added the entry as the key's primary. The rank is
-//! that node's position in the key's preference list. Rank 0 is stored as an empty name, and any other rank
-//! as a single byte. The rank is stored because a consumer group tracks its progress separately for each rank
-//! ([`super::state::Group::cursors`]).
+//! that node's position in the key's preference list. The rank takes one byte, and is stored because a
+//! consumer group tracks its progress separately for each rank ([`super::state::Group::cursors`]). It is
+//! followed by the entry's [predecessor](super::skipped), if that is known, as two varints: the difference
+//! between the two IDs' times, and the predecessor's sequence number.
 
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind, varint};
@@ -27,15 +28,26 @@ pub(super) fn primary_rank_of(entry: &Element) -> u8 {
     entry.name().first().copied().unwrap_or(0)
 }
 
-/// Stores an entry with these fields and values.
-pub(super) fn add(key: &mut KeyView, id: Id, fields_and_values: &[&[u8]]) {
+/// The last ID of the entry's primary rank at the time when the entry was added. `None` for a restored entry.
+pub(super) fn predecessor_of(entry: &Element) -> Option<Id> {
+    let (elapsed_ms, sequence) = varint::take(entry.name().get(1..)?)?;
+    Some(Id::new(id_of(entry).parts().0.checked_sub(elapsed_ms)?, varint::take(sequence)?.0))
+}
+
+/// Stores an entry with these fields and values. `predecessor` must be lower than `id`.
+pub(super) fn add(key: &mut KeyView, id: Id, predecessor: Option<Id>, fields_and_values: &[&[u8]]) {
     let mut value = Vec::with_capacity(fields_and_values.iter().map(|item| item.len() + 2).sum());
     for item in fields_and_values {
         varint::put(&mut value, item.len() as u64);
         value.extend_from_slice(item);
     }
-    let rank = key.primary_rank();
-    key.put_by_id(element_id(id), if rank == 0 { &[] } else { std::slice::from_ref(&rank) }, &value);
+    let mut name = Vec::with_capacity(size_of::<Id>());
+    name.push(key.primary_rank());
+    if let Some((ms, sequence)) = predecessor.map(Id::parts) {
+        varint::put(&mut name, id.parts().0 - ms);
+        varint::put(&mut name, sequence);
+    }
+    key.put_by_id(element_id(id), &name, &value);
 }
 
 /// Iterates over the entry's first field, its value, the second field, its value, and so on.

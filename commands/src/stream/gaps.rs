@@ -19,7 +19,11 @@ use super::state::{VarintReader, gaps_element_id, put_id};
 use crate::KeyView;
 
 /// Maximum number of gaps that are kept for each primary rank. The oldest gaps are dropped first.
-const GAPS_MAX: usize = 16;
+const GAPS_MAX: usize = 256;
+/// Every read searches all gaps, so only this many are kept after [`QUIET_PERIOD_MS`] without a new gap.
+const OLD_GAPS_MAX: usize = 16;
+/// By this time, anti-entropy has normally copied a late entry to the other replicas.
+const QUIET_PERIOD_MS: u64 = 3_600_000;
 /// Maximum number of entries that are examined in each gap, beginning at the start of the gap. A late entry
 /// was originally added soon after the entry at which the gap starts, so the late entry's ID is near the
 /// start of the gap.
@@ -38,23 +42,26 @@ fn gaps(key: &KeyView, rank: u8) -> Vec<(Id, Id)> {
 /// function before adding the entry `new_id`.
 pub(super) fn record_gap(key: &mut KeyView, previous_id: Id, new_id: Id) {
     let (rank, element_id) = (key.primary_rank(), gaps_element_id(key.primary_rank()));
-    if key.get_by_id(element_id).is_some_and(|element| VarintReader(element.value()).number() == key.actor())
-    {
+    let stored = key.get_by_id(element_id);
+    if stored.is_some_and(|element| VarintReader(element.value()).number() == key.actor()) {
         return;
     }
-    let mut ranges = gaps(key, rank);
+    let last_gap_ms = stored.map_or(0, |element| VarintReader(element.name()).number());
+    let is_quiet = key.now().0.saturating_sub(last_gap_ms) > QUIET_PERIOD_MS;
+    let (mut ranges, count_max) = (gaps(key, rank), if is_quiet { OLD_GAPS_MAX } else { GAPS_MAX });
     // Entries of this rank that the stream already contains are not late, so the gap starts after them.
     let existing_entries = key
         .iter(ElementKind::StreamEntry, entry_count_up_to(key, previous_id))
         .filter(|entry| primary_rank_of(entry) == rank);
     ranges.push((existing_entries.last().map_or(previous_id, id_of), new_id));
-    let mut value = Vec::new();
+    let (mut name, mut value) = (Vec::new(), Vec::new());
+    varint::put(&mut name, key.now().0);
     varint::put(&mut value, key.actor());
-    for &(gap_start, gap_end) in ranges.iter().skip(ranges.len().saturating_sub(GAPS_MAX)) {
+    for &(gap_start, gap_end) in ranges.iter().skip(ranges.len().saturating_sub(count_max)) {
         put_id(&mut value, gap_start);
         put_id(&mut value, gap_end);
     }
-    key.put_by_id(element_id, b"", &value);
+    key.put_by_id(element_id, &name, &value);
 }
 
 /// Removes the gaps of `rank`. `XSETID` calls this function because that command can lower the stream's last

@@ -23,6 +23,7 @@ pub(crate) mod multi_key;
 pub(crate) mod pending;
 mod pending_list;
 mod read;
+mod skipped;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -141,7 +142,7 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         header.last_id = id;
         header.entries_added = header.entries_added.wrapping_add(1);
     });
-    entry::add(key, id, unparsed_args);
+    entry::add(key, id, Some(own_header.last_id), unparsed_args);
     if let Some(trim) = trim {
         trim.run(key, entries_added.wrapping_add(1));
     }

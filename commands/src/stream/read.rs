@@ -9,6 +9,7 @@ use super::entry::{entry_count_up_to, fields_reply, id_of, primary_rank_of, to_r
 use super::id::Id;
 use super::info::StreamStats;
 use super::pending_list::PendingEntry;
+use super::skipped::SkippedEntries;
 use super::state::{Consumer, Group, KIND, StreamHeader};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
@@ -212,7 +213,7 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// Each entry was added by the node that was the key's primary at the time. That node's position in the key's
 /// preference list is the entry's *rank*, and the group has one *cursor* for each rank. An entry is new if
 /// its ID is above the cursor of its rank (see [`Group::cursors`]), or if it reached this node only after the
-/// cursor had passed its ID (see [`gaps`]).
+/// cursor had passed its ID (see [`gaps`] and [`super::skipped`]).
 fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, Reply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {
@@ -234,12 +235,18 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
         .take(count);
     let mut delivered_entries: Vec<(Id, Reply)> =
         undelivered_late_entries.map(|entry| (id_of(entry), to_reply(entry))).collect();
+    let take_skipped = |skipped: &mut SkippedEntries, count| {
+        let entries = skipped.take_arrived(key, &late_ids, count);
+        entries.into_iter().map(|entry| (id_of(entry), to_reply(entry)))
+    };
+    delivered_entries.extend(take_skipped(&mut group.skipped, count - delivered_entries.len()));
     let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
     // Then deliver the entries after the cursors.
     let entries = key
         .iter(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor))
         .filter(is_after_cursor)
-        .take(count);
+        .take(count)
+        .inspect(|entry| group.skipped.record_delivery(entry, group.start_id));
     delivered_entries.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
     group
         .delivered_late_ids
@@ -251,12 +258,16 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     let has_lagging_cursor = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
     if let Some((last_id, _)) = delivered_entries.iter().skip(late_count).next_back() {
         group.advance(key, &cursors, *last_id, delivered_entries.len() - late_count == count);
+        // These deliveries may have revealed skipped entries that have already arrived.
+        delivered_entries
+            .extend(take_skipped(&mut group.skipped, late_count + count - delivered_entries.len()));
     } else if late_count == 0 && has_lagging_cursor {
         // There was nothing to deliver, but some cursors are below the last delivered ID. Advance them, so
         // that the next read does not scan the same entries again.
         group.advance(key, &cursors, group.last_delivered_id, false);
         group.write(key);
     }
+    delivered_entries.sort_by_key(|(id, _)| *id);
     delivered_entries
 }
 

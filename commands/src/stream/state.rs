@@ -12,7 +12,7 @@
 //! | element | group | section | item | rank | name | value |
 //! |---|---|---|---|---|---|---|
 //! | a rank's [`StreamHeader`] | 0 | 0 | 0 | writer's | | last ID, highest deleted ID, entries added |
-//! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | writer's | | actor ID, bounds of each gap |
+//! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | writer's | time of the last gap | actor ID, bounds of each gap |
 //! | consumer group | number | 0 | 0 | shared | group name | see [`Group`] |
 //! | consumer | number | 1 | hash of the name | shared | consumer name | seen time, active time |
 //! | pending entry | number | 2 | entry ID | either | | delivery time and count, consumer |
@@ -25,6 +25,7 @@ use gyre_storage::{Element, ElementId, ElementKind, SHARED_RANK, varint};
 
 use super::delivery_history::DeliveryHistory;
 use super::id::Id;
+use super::skipped::{SkippedEntries, SkippedRange};
 use crate::KeyView;
 use crate::error::CommandError;
 
@@ -171,6 +172,7 @@ pub(super) struct Group {
     /// delivered again. A late entry is one that arrived after entries with higher IDs (see [`super::gaps`]).
     pub(super) delivered_late_ids: Vec<Id>,
     pub(super) delivery_history: DeliveryHistory,
+    pub(super) skipped: SkippedEntries,
 }
 
 impl Group {
@@ -191,6 +193,7 @@ impl Group {
             scanned_ids: Vec::new(),
             delivered_late_ids: Vec::new(),
             delivery_history: DeliveryHistory::default(),
+            skipped: SkippedEntries::default(),
         }
     }
 
@@ -201,7 +204,11 @@ impl Group {
         let delivered_late_ids =
             (0..reader.number()).map_while(|_| (!reader.0.is_empty()).then(|| reader.id())).collect();
         let delivery_history = DeliveryHistory { start_id: reader.id(), ranges: reader.ranked_ids() };
-        let scanned_ids = reader.ranked_ids();
+        let (scanned_ids, delivered_ids) = (reader.ranked_ids(), reader.ranked_ids());
+        let range_starts = reader.ranked_ids().into_iter();
+        let ranges = range_starts
+            .map(|(rank, after_id)| SkippedRange { rank, after_id, last_id: reader.id() })
+            .collect();
         let number = element.id.raw >> GROUP_SHIFT;
         Group {
             name: element.name().to_vec(),
@@ -212,6 +219,7 @@ impl Group {
             scanned_ids,
             delivered_late_ids,
             delivery_history,
+            skipped: SkippedEntries { delivered_ids, ranges },
         }
     }
 
@@ -251,6 +259,10 @@ impl Group {
         put_id(&mut value, self.delivery_history.start_id);
         put_ranked_ids(&mut value, &self.delivery_history.ranges);
         put_ranked_ids(&mut value, &self.scanned_ids);
+        let SkippedEntries { delivered_ids, ranges } = &self.skipped;
+        put_ranked_ids(&mut value, delivered_ids);
+        put_ranked_ids(&mut value, &Vec::from_iter(ranges.iter().map(|range| (range.rank, range.after_id))));
+        ranges.iter().for_each(|range| put_id(&mut value, range.last_id));
         key.put_by_id(element_id(self.number, 0, 0, SHARED_RANK), &self.name, &value);
     }
 
@@ -268,6 +280,7 @@ impl Group {
     pub(super) fn set_start(&mut self, key: &KeyView, start_id: Id) {
         (self.start_id, self.last_delivered_id) = (start_id, start_id);
         self.delivered_late_ids.clear();
+        self.skipped = SkippedEntries::default();
         self.mark_all_scanned(key);
     }
 

@@ -308,6 +308,49 @@ fn an_entry_that_arrives_after_newer_entries_from_the_same_primary_is_delivered_
     }
 }
 
+#[test]
+fn a_late_entry_is_delivered_after_many_restarts_of_the_primary() {
+    let mut side = Side::new(0);
+    side.run(1, "xgroup|create s g 0 mkstream");
+    let mut replica = Side { elements: side.elements.clone(), ..Side::new(0) };
+    let Reply::Bulk(late_id) = replica.run(2, "xadd * a b").0 else { panic!("no ID") };
+    for clock in (10..1_000).step_by(10) {
+        side.writer_id += 1;
+        side.run(clock, "xadd * a b");
+        consume(&mut side, clock + 1, 1);
+    }
+    side.merge(&replica.elements);
+    assert_eq!(entry_ids(&side.run(1_000, "xreadgroup s g c 0 ack >").0), [late_id]);
+}
+
+proptest! {
+    /// Two primaries add entries, and a third node delivers them while it receives them in any order.
+    #[test]
+    fn each_entry_is_delivered_once_in_whichever_order_the_entries_arrive(
+        steps in prop::collection::vec((0usize..2, any::<u8>(), 0usize..3), 1..60)
+    ) {
+        let (mut writers, mut reader) = ([Side::new(0), Side::new(1)], Side::new(2));
+        reader.run(1, "xgroup|create s g 0 mkstream");
+        let (mut writes, mut added_ids, mut delivered_ids) = (Vec::new(), Vec::new(), Vec::new());
+        for (clock, (writer, arrival, read_count)) in (2u64..).zip(steps) {
+            let (Reply::Bulk(id), patch) = writers[writer].run(clock, "xadd * a b") else { panic!("no ID") };
+            added_ids.push(id);
+            writes.push((arrival, clock, patch, read_count));
+        }
+        writes.sort();
+        for (clock, (_, written_at, patch, count)) in (100u64..).zip(writes) {
+            reader.apply(written_at, &patch);
+            if count > 0 {
+                delivered_ids.extend(entry_ids(&reader.run(clock, &format!("xreadgroup s g c {count} ack >")).0));
+            }
+        }
+        delivered_ids.extend(entry_ids(&reader.run(200, "xreadgroup s g c 0 ack >").0));
+        prop_assert_eq!(sorted_by_id(delivered_ids.iter()), sorted_by_id(added_ids.iter()));
+        let pending_ids = entry_ids(&reader.run(201, "xpending s g - + 100").0);
+        prop_assert_eq!(pending_ids, sorted_by_id(added_ids.iter()));
+    }
+}
+
 /// Delivers up to `count` entries and acknowledges them. Uses the timestamps from `clock` to `clock + 1`.
 fn consume(side: &mut Side, clock: u64, count: usize) {
     let ids = entry_ids(&side.run(clock, &format!("xreadgroup s g c {count} ack >")).0).join(&b' ');

@@ -165,8 +165,7 @@ impl TrimWatermark {
         version: Version,
         content: Option<&[u8]>,
     ) -> bool {
-        // In a stream entry, the element's name field stores the rank of the primary that added the entry. An
-        // empty name means rank 0.
+        // In a stream entry, the element's name begins with the rank of the primary that added the entry.
         let entry_rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
         let is_row_writer = |origin| {
             origin == WriteOrigin::Node(version.node) || Some(origin) == entry_rank.map(WriteOrigin::Rank)
