@@ -282,6 +282,11 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     // Clear the ID ranges that `xadd` has recorded for late entries, because new entries may now fall into
     // them.
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
+    for mut group in state::Group::all(key) {
+        if group.skipped.ranges.extract_if(.., |range| range.last_id > id).count() > 0 {
+            group.write(key);
+        }
+    }
     for rank in ranks_to_lower {
         StreamHeader::update(key, rank, |header| {
             header.last_id = header.last_id.min(id);

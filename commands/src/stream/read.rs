@@ -235,6 +235,9 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
         .take(count);
     let mut delivered_entries: Vec<(Id, Reply)> =
         undelivered_late_entries.map(|entry| (id_of(entry), to_reply(entry))).collect();
+    for (rank, header) in StreamHeader::all(key).filter(|(rank, header)| header.last_id <= cursor_of(*rank)) {
+        group.skipped.record_end(rank, header.last_id, group.start_id);
+    }
     let take_skipped = |skipped: &mut SkippedEntries, count| {
         let entries = skipped.take_arrived(key, &late_ids, count);
         entries.into_iter().map(|entry| (id_of(entry), to_reply(entry)))
@@ -268,6 +271,8 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
         group.write(key);
     }
     delivered_entries.sort_by_key(|(id, _)| *id);
+    // A cursor moves back when a header arrives after its entries, and may then overlap a skipped range.
+    delivered_entries.dedup_by_key(|(id, _)| *id);
     delivered_entries
 }
 

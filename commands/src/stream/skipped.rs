@@ -36,7 +36,7 @@ impl SkippedRange {
 /// The entries that one consumer group has skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SkippedEntries {
-    /// For each primary rank, the highest ID that has been delivered.
+    /// For each primary rank, the highest ID that has been delivered or added to `ranges`.
     pub(super) delivered_ids: Vec<(u8, Id)>,
     pub(super) ranges: Vec<SkippedRange>,
 }
@@ -44,11 +44,23 @@ pub(super) struct SkippedEntries {
 impl SkippedEntries {
     /// Records that the group's cursor has reached `entry`. Entries up to `start_id` are never delivered.
     pub(super) fn record_delivery(&mut self, entry: &Element, start_id: Id) {
-        let rank = primary_rank_of(entry);
-        let previous = self.delivered_ids.extract_if(.., |(other_rank, _)| *other_rank == rank).next();
-        let delivered_id = previous.map_or(start_id, |(_, id)| id);
+        let delivered_id = self.advance(primary_rank_of(entry), id_of(entry), start_id);
         self.ranges.extend(SkippedRange::before(entry, delivered_id));
-        self.delivered_ids.push((rank, delivered_id.max(id_of(entry))));
+    }
+
+    /// Records that the group's cursor has passed `last_id`, the last ID in the header of `rank`. A repair
+    /// can store a header before its entries, which then have no successor that names them.
+    pub(super) fn record_end(&mut self, rank: u8, last_id: Id, start_id: Id) {
+        let after_id = self.advance(rank, last_id, start_id);
+        self.ranges.extend((last_id > after_id).then_some(SkippedRange { rank, after_id, last_id }));
+    }
+
+    /// Raises the delivered ID of `rank` to `id`, and returns its previous value.
+    fn advance(&mut self, rank: u8, id: Id, start_id: Id) -> Id {
+        let previous = self.delivered_ids.extract_if(.., |(other_rank, _)| *other_rank == rank).next();
+        let previous_id = previous.map_or(start_id, |(_, id)| id);
+        self.delivered_ids.push((rank, previous_id.max(id)));
+        previous_id
     }
 
     /// Removes and returns up to `count` skipped entries that have arrived. Leaves out `late_ids`, which are

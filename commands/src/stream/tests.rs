@@ -309,6 +309,36 @@ fn an_entry_that_arrives_after_newer_entries_from_the_same_primary_is_delivered_
 }
 
 #[test]
+fn an_entry_that_arrives_after_its_header_is_delivered() {
+    let (mut reader, mut writer) = (Side::new(0), Side::new(1));
+    reader.run(1, "xgroup|create s g 0 mkstream");
+    writer.run(2, "xadd 2 a b");
+    for (id, version, content) in writer.elements.rows().filter(|(id, ..)| id.kind == ElementKind::Stream) {
+        reader.elements.put(id, version, content);
+    }
+    reader.run(3, "xadd 9 a b");
+    consume(&mut reader, 4, 0);
+    reader.merge(&writer.elements);
+    assert_eq!(entry_ids(&reader.run(6, "xreadgroup s g c 0 ack >").0), [b"2-0"]);
+}
+
+#[test]
+fn an_id_that_xsetid_makes_available_again_is_not_mistaken_for_a_skipped_entry() {
+    let (mut side, read) = (Side::new(0), "xreadgroup s g c 0 noack >");
+    let lines = [
+        "xgroup|create s g 0 mkstream",
+        "xsetid 50",
+        "xadd 60 a b",
+        read,
+        "xtrim maxlen 0",
+        "xsetid 10",
+        "xadd 50 a b",
+    ];
+    (1..).zip(lines).for_each(|(clock, line)| drop(side.run(clock, line)));
+    assert_eq!(side.run(9, read).0, Reply::Null);
+}
+
+#[test]
 fn a_late_entry_is_delivered_after_many_restarts_of_the_primary() {
     let mut side = Side::new(0);
     side.run(1, "xgroup|create s g 0 mkstream");
