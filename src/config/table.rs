@@ -195,7 +195,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("tracking-table-max-keys" "N" "a number from 1 to 1000000000" Node,
         "Maximum number of client-side cache entries that this node tracks", tracking_table_max_keys, show,
         |text| integer_in_range(text, 1, 1_000_000_000)),
-    plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnKE" Cluster,
+    plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnmKE" Cluster,
         "Keyspace notifications to publish, given as Redis's flag letters", notify_keyspace_events, show, NotificationFlags::parse),
     plain!("hint-window" "SECONDS" "a number of seconds" Node,
         "How long a node may be down before other nodes stop storing hints (markers for writes that it \
@@ -467,7 +467,7 @@ mod tests {
         ("quorum-mode", "strict", ["loose", ""]),
         ("tracking-staleness-ms", "100", ["99", "60001"]),
         ("tracking-table-max-keys", "5", ["0", "x"]),
-        ("notify-keyspace-events", "AKE", ["m", "K E"]),
+        ("notify-keyspace-events", "AKEm", ["q", "K E"]),
         ("hint-window", "60", ["-1", "x"]),
         ("max-hint-bytes", "1048576", ["-1", "x"]),
         ("hint-replay-rate", "10", ["0", "1000001"]),
