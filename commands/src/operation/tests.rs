@@ -228,7 +228,8 @@ fn string_encodings_match_redis() {
         );
     }
     // As in Redis, an empty APPEND counts as a write, and a SETBIT that changes nothing does not.
-    assert!(run(edits[0], &raw).row.is_some() && run(edits[2], &raw).row.is_none());
+    assert!(run(edits[0], &raw).row.is_some());
+    assert!(run(Rmw::SetBit { offset: 3, bit: true }, &raw).row.is_none());
     assert_eq!(
         record_after(append(b"17"), &Record::ABSENT).0.encoding(NOW),
         None,
