@@ -4,6 +4,7 @@
 //! primary of each key ([`crate::worker::wait_queues`]), and retries when it is woken. Commands in a
 //! transaction never block.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::registry::UnblockReason;
 use crate::client::rpc;
-use crate::client::state::CommandContext;
+use crate::client::state::{CommandContext, Connection};
 use crate::worker::wait_queues::WaitCondition;
 
 /// The delay before a retry after an `UNAVAILABLE` error.
@@ -36,7 +37,30 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 const WAIT_BYTES_PER_KEY: usize = 1_280;
 
 /// The reply of a blocked command that `CLIENT UNBLOCK … ERROR` has ended.
-pub const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+
+/// Marks the client as blocked until the returned future completes or is dropped. The future completes after
+/// `CLIENT UNBLOCK`, or when the client disconnects, in which case it closes the connection.
+///
+/// # Errors
+/// Fails with `UNBLOCKED` after `CLIENT UNBLOCK … ERROR`.
+pub fn block(cx: &CommandContext, connection: &Connection) -> impl Future<Output = Result<(), CommandError>> {
+    let counted = cx.shared().count_blocked_client();
+    let unblocked = connection.session.borrow().entry.mark_blocked();
+    // Keep reading from the socket while the client is blocked, because only a read detects a disconnect.
+    connection.wake_reader();
+    async move {
+        let _counted = counted;
+        let reason =
+            if connection.has_disconnected() { Ok(UnblockReason::Disconnected) } else { unblocked.await };
+        match reason {
+            Ok(UnblockReason::Error) => return Err(UNBLOCKED),
+            Ok(UnblockReason::Disconnected) => connection.session.borrow_mut().start_closing(),
+            _ => {}
+        }
+        Ok(())
+    }
+}
 
 /// Makes one attempt to serve `request` without blocking, and returns `None` if there is nothing to read. If
 /// the command [needs a transaction](gyre_executor::needs_transaction), submits `request` to the executor.
@@ -61,7 +85,7 @@ pub async fn try_once(
 ///
 /// # Errors
 /// Fails with `OOM` if waiting for all `keys` would exceed the memory budget.
-/// Fails if `attempt` fails. Fails with [`UNBLOCKED`] if another client ends the wait with
+/// Fails if `attempt` fails. Fails with `UNBLOCKED` if another client ends the wait with
 /// `CLIENT UNBLOCK … ERROR`. Fails with `NOPERM` if the user loses the permission to run `request`, which is
 /// the blocking command.
 pub async fn wait(
@@ -81,11 +105,7 @@ pub async fn wait(
     }
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
     let deadline = timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| Instant::now() + timeout);
-    let (_blocked_guard, unblocked) =
-        (cx.shared().count_blocked_client(), connection.session.borrow().entry.mark_blocked());
-    let mut unblocked = unblocked.fuse();
-    // Keep reading from the socket while the client is blocked, because only a read detects a disconnect.
-    connection.wake_reader();
+    let mut unblocked = pin!(block(cx, &connection));
     let attempt = async || {
         // The user's ACL rules may have changed during the wait.
         cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
@@ -127,8 +147,8 @@ pub async fn wait(
             }
         };
         let wake_result = tokio::select! {
-            reason = &mut unblocked => Err(reason.ok()),
-            woken = wait => woken.ok_or(None),
+            result = &mut unblocked => result.map(|()| None),
+            woken = wait => Ok(woken),
         };
         // As in Redis, the slow log and the latency metrics exclude the time for which a command was blocked.
         // A blocking command runs alone on its connection, so it is the oldest one.
@@ -138,12 +158,7 @@ pub async fn wait(
         // Holding these guards keeps the client's position in every wait queue during the retry. The retry
         // may pop from any of the keys, and a client that began to wait later must not be served before this
         // one.
-        let _wait_guards = match wake_result {
-            Ok(guards) => guards,
-            Err(Some(UnblockReason::Error)) => return Err(UNBLOCKED),
-            Err(Some(UnblockReason::Disconnected)) => break,
-            Err(_) => return Ok(None),
-        };
+        let Some(_wait_guards) = wake_result? else { return Ok(None) };
         if is_ending() {
             break;
         }

@@ -14,10 +14,8 @@ use gyre_protocol::{OwnedArgs, Reply, parse_i64};
 use gyre_storage::FsyncPolicy;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::client::blocking::UNBLOCKED;
-use crate::client::registry::UnblockReason;
-use crate::client::rpc;
 use crate::client::state::{CommandContext, Connection};
+use crate::client::{blocking, rpc};
 
 /// The pause between two queries of a ledger starts at `POLL_PAUSE_MIN`, and doubles after each query until
 /// it reaches `POLL_PAUSE_MAX`.
@@ -101,23 +99,11 @@ async fn wait_for_acknowledgments(
             sleep(POLL_PAUSE_MAX).await;
         }
     };
-    let unblocked = async {
-        if connection.has_disconnected() {
-            return Ok(UnblockReason::Disconnected);
-        }
-        let _blocked_client_guard = cx.shared().count_blocked_client();
-        let unblocked = connection.session.borrow().entry.mark_blocked();
-        connection.wake_reader();
-        unblocked.await
-    };
+    let unblocked = async { blocking::block(cx, &connection).await };
     tokio::select! {
         biased;
         _ = timeout_at(deadline, acknowledged) => {}
-        reason = unblocked, if lowest_ack_count() < required_acks => match reason {
-            Ok(UnblockReason::Error) => return Err(UNBLOCKED),
-            Ok(UnblockReason::Disconnected) => connection.session.borrow_mut().start_closing(),
-            _ => {}
-        },
+        result = unblocked, if lowest_ack_count() < required_acks => result?,
     }
     Ok(lowest_ack_count())
 }
