@@ -69,11 +69,13 @@ fn conditionally_resets_counter(rmw: &Rmw<'_>) -> bool {
 
 /// Whether `command` with `args` must run as a transaction: it is a script, accesses several keys, consists
 /// of several steps, or can cause one of the `enabled` keyspace events. For a blocking command, the result
-/// applies to each attempt, which accesses one key at a time however many keys the command names.
+/// applies to each attempt. A blocking write, such as `BRPOP`, tries its keys one at a time, so that the
+/// consumers of several queues do not conflict with the producers of all of them.
 pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: NotificationFlags) -> bool {
+    let is_blocking_write = command.flags.contains(Flags::BLOCKING) && command.flags.contains(Flags::WRITE);
     command.runs_script()
         || command.has(Traits::MULTI_STEP)
-        || command.is_data_command() && !may_block(command, args) && command.keys(args).nth(1).is_some()
+        || command.is_data_command() && !is_blocking_write && command.keys(args).nth(1).is_some()
         || command.enabled_events(enabled).is_some() && !command.flags.contains(Flags::NO_MULTI)
 }
 

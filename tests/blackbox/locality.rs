@@ -172,8 +172,10 @@ fn xread_and_sort_read_their_keys_from_one_snapshot() {
         let writes = scope.spawn(|| (1..200).for_each(write));
         while !writes.is_finished() {
             for reader in &mut readers {
-                let streams = reader.run("XREAD STREAMS x0 x1 0 0").array();
-                assert_eq!(streams[0].clone().array()[1], streams[1].clone().array()[1]);
+                for read in ["XREAD STREAMS x0 x1 0 0", "XREAD BLOCK 0 STREAMS x0 x1 0 0"] {
+                    let streams = reader.run(read).array();
+                    assert_eq!(streams[0].clone().array()[1], streams[1].clone().array()[1], "{read}");
+                }
                 let values = reader.run("SORT ids GET n*").array();
                 assert_eq!(values[0], values[1]);
             }

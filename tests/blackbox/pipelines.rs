@@ -186,6 +186,17 @@ fn a_pipelined_write_waits_for_an_earlier_sort_or_blocking_read() {
 }
 
 #[test]
+fn a_blocked_xread_returns_what_a_transaction_has_added_to_each_of_its_streams() {
+    let cluster = Cluster::start(3);
+    let (mut consumer, mut producer) = (cluster.client(0), cluster.client(0));
+    producer.run("XADD a 1 field old");
+    consumer.send_raw(&encode_line("XREAD BLOCK 0 STREAMS a b $ $")).unwrap();
+    eventually_equals("the client blocks", &"1".to_owned(), || producer.info("clients", "blocked_clients"));
+    producer.pipeline(&["MULTI", "XADD a 2 field new", "XADD b 2 field new", "EXEC"].map(String::from));
+    assert_eq!(consumer.receive().unwrap(), producer.run("XREAD STREAMS a b 1 1"));
+}
+
+#[test]
 fn a_pipelined_push_to_a_job_queue_waits_for_the_earlier_writes_of_the_job_data() {
     let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "10000"]);
     let (mut producer, mut consumer) = (cluster.client(0), cluster.client(1));

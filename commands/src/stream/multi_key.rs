@@ -1,7 +1,7 @@
 //! The stream commands that may block, and may name several keys.
 //!
-//! `XREAD` without `BLOCK` reads several streams in one transaction. `XREAD BLOCK` and `XREADGROUP` read each
-//! stream independently, so their reply is not a snapshot.
+//! `XREAD` reads several streams in one transaction. `XREADGROUP` reads each stream independently, so its
+//! reply is not a snapshot.
 
 use std::time::Duration;
 
@@ -75,7 +75,11 @@ async fn xread(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
             _ => Err(CommandError::text("ERR internal error: the key's primary did not return an ID")),
         });
     let starts = starts.await?;
-    attempt_or_block(cx, args, &request, async || read_once(cx, &request, &starts).await).await
+    // An attempt that runs as a transaction executes the whole request again, so that request must contain
+    // the resolved IDs. They are its last arguments.
+    let args_before_ids = args.from(0).take(args.len() - starts.len());
+    let resolved: OwnedArgs = args_before_ids.chain(starts.iter().map(Vec::as_slice)).collect();
+    attempt_or_block(cx, &resolved, &request, async || read_once(cx, &request, &starts).await).await
 }
 
 /// Runs `attempt` once. If the command has the `BLOCK` option, repeats `attempt` until it returns a reply or
