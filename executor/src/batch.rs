@@ -89,12 +89,14 @@ pub(crate) enum BatchResult {
 pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
     let first = entries.first().expect("a batch is not empty");
     let (host, levels, batching) = (first.host.clone(), first.request.levels(), first.request.batching);
+    let keys = entries.iter().flat_map(|entry| entry.request.keys());
+    let should_read_quorum = host.inspect(|core| core.should_read_quorum(keys, levels.quorum_mode));
     let mut batch = Batch {
         host,
         levels,
         batching,
         entries,
-        read_source: ReadSource::OneReplica,
+        read_source: if should_read_quorum { ReadSource::ClientLevel } else { ReadSource::OneReplica },
         retry_id: None,
         conflict_count: 0,
         written_keys: Vec::new(),

@@ -58,6 +58,10 @@ impl HintHolders {
             .retain_mut(|(_, returned_at)| now.since(*returned_at.get_or_insert(now)) < GOSSIP_DELAY_MAX);
     }
 
+    fn is_empty(&self) -> bool {
+        self.announced_targets.is_empty() && self.returned_nodes.is_empty()
+    }
+
     fn may_hold_hints(&self, hint_holder: NodeId, target: NodeId) -> bool {
         self.returned_nodes.iter().any(|(node, _)| *node == target)
             || self
@@ -71,9 +75,7 @@ impl CoordinatorState {
     /// For a read of `key`, marks which of `replicas` are stale, and adds their hint holders to `replicas`.
     pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorum_mode: QuorumMode) {
         let hint_holders = &self.peers.hint_holders;
-        if hint_holders.announced_targets.is_empty() && hint_holders.returned_nodes.is_empty()
-            || quorum_mode == QuorumMode::Strict
-        {
+        if hint_holders.is_empty() || quorum_mode == QuorumMode::Strict {
             return;
         }
         for node in self.ring.fallbacks(key.slot()).take(FALLBACKS_MAX) {
@@ -87,6 +89,28 @@ impl CoordinatorState {
 }
 
 impl Coordinator {
+    /// Whether a transaction should read `keys` at its consistency level from the start, because a replica of
+    /// one of them is stale. The commit would then reject reads from a single replica.
+    ///
+    /// Returns `false` if any key in the cluster may lack a live majority. Transactions that write such a key
+    /// rely on that rejection to be run one after the other.
+    pub fn should_read_quorum<'k>(
+        &self,
+        mut keys: impl Iterator<Item = KeyRef<'k>>,
+        quorum_mode: QuorumMode,
+    ) -> bool {
+        let env = &self.env;
+        let absent_members = env.ring.members().iter().filter(|&&member| !env.accepts_writes(member));
+        let has_stale_replica = |key| {
+            let mut replicas = env.replicas(key, quorum_mode);
+            env.add_hint_holders(&mut replicas, key, quorum_mode);
+            replicas.has_replicas_awaiting_hints()
+        };
+        !env.peers.hint_holders.is_empty()
+            && 2 * absent_members.count() < env.ring.replicas_per_slot()
+            && keys.any(has_stale_replica)
+    }
+
     /// Records the targets for which `hint_holder`, which may be this node, holds hints.
     pub fn set_hint_targets(&mut self, hint_holder: NodeId, targets: HintTargetSet) {
         let announced_targets = &mut self.env.peers.hint_holders.announced_targets;

@@ -4,6 +4,7 @@
 
 use super::*;
 use crate::gossip::HintTargetSet;
+use crate::level::QuorumMode;
 
 /// Returns a harness with five nodes, in which node 1 is the first of the key's three replicas. Also returns
 /// the other two replicas, and the two remaining nodes, which can act as fallbacks.
@@ -142,4 +143,18 @@ fn a_transaction_whose_quorum_needs_fallbacks_is_assumed_to_conflict() {
     other_replicas.into_iter().for_each(|node| harness.disconnect(node));
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     assert!(matches!(harness.outcome(tag), Outcome::Aborted { is_conflict: true, .. }));
+}
+
+#[test]
+fn a_transaction_skips_its_local_attempt_while_a_replica_is_stale() {
+    let (mut harness, [stale, _], fallbacks) = harness();
+    let should_read_quorum = |harness: &Harness, quorum_mode| {
+        harness.core.should_read_quorum([KeyRef::new(0, harness.key.as_bytes())].into_iter(), quorum_mode)
+    };
+    assert!(!should_read_quorum(&harness, QuorumMode::Sloppy));
+    harness.core.set_hint_targets(NodeId(fallbacks[0]), hint_targets(&[stale]));
+    assert!(should_read_quorum(&harness, QuorumMode::Sloppy));
+    assert!(!should_read_quorum(&harness, QuorumMode::Strict));
+    fallbacks.into_iter().for_each(|node| harness.disconnect(node));
+    assert!(!should_read_quorum(&harness, QuorumMode::Sloppy), "other keys lack a majority");
 }
