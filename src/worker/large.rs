@@ -128,28 +128,34 @@ pub async fn with_progress_reports<T>(
     }
 }
 
+/// Returns a function that tells whether `store` has committed anything since the previous call. Any commit
+/// counts as progress, because it shows that the store is still working.
+fn commit_detector(store: &Store) -> impl FnMut() -> bool {
+    let mut previous_commits = store.commits();
+    move || std::mem::replace(&mut previous_commits, store.commits()) != previous_commits
+}
+
 /// Stores `row` after the large rows queued before it, and reports the result to the coordinator.
 pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
     let store = Arc::clone(&worker.node().store);
     let (completion, hash, timestamp) =
         (row.completion, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
-    let (node, mut previous_commits) = (Arc::clone(worker.node()), 0);
-    let mut has_new_commits =
-        || std::mem::replace(&mut previous_commits, node.store.commits()) != previous_commits;
-    // Any commit to the store counts as progress, because it shows that the store is still working. This
-    // first call only records the current number of commits.
-    has_new_commits();
+    let node = worker.node();
     let guard =
-        with_progress_reports(&worker, completion, &mut has_new_commits, worker.node().large_row_lock.lock())
+        with_progress_reports(&worker, completion, commit_detector(&node.store), node.large_row_lock.lock())
             .await;
     if let CompletionTag::Op(request) = completion {
         let store_time = time_to_store(row.value.len());
         worker.step(|tick| tick.core.extend_deadline(request, tick.now.mono + store_time));
     }
     let keys_with_waiters = node.wait_queues.keys_with_waiters(std::iter::once(hash));
-    let result =
-        with_progress_reports(&worker, completion, has_new_commits, blocking(move || row.commit(&store)))
-            .await;
+    let result = with_progress_reports(
+        &worker,
+        completion,
+        commit_detector(&node.store),
+        blocking(move || row.commit(&store)),
+    )
+    .await;
     node.wait_queues.wake_after_commit(&node.store, worker.now().wall, keys_with_waiters);
     drop(guard);
     if let Err(error) = &result {
@@ -172,9 +178,12 @@ pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
 /// large rows, so only one large write of either kind runs at a time.
 pub async fn commit_transaction_log_entry(worker: Rc<Worker>, completion: CompletionTag, mut batch: Batch) {
     let store = Arc::clone(&worker.node().store);
-    let guard = worker.node().large_row_lock.lock().await;
-    let result = blocking(move || store.commit_with_backpressure(&mut batch)).await;
-    drop(guard);
+    let commit = async {
+        let _guard = worker.node().large_row_lock.lock().await;
+        blocking(move || store.commit_with_backpressure(&mut batch)).await
+    };
+    let result =
+        with_progress_reports(&worker, completion, commit_detector(&worker.node().store), commit).await;
     if let Err(error) = &result {
         maintenance::log_error(error, "commit");
         maintenance::announce_state(worker.node());
