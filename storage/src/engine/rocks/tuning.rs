@@ -84,6 +84,7 @@ impl Tuning {
         match name {
             _ if name == Family::Rows.name() => self.row_family_options(),
             _ if name == Family::Expiry.name() => self.expiry_family_options(),
+            _ if name == Family::Transactions.name() => self.transaction_family_options(),
             _ => self.rarely_written_family_options(),
         }
     }
@@ -121,6 +122,17 @@ impl Tuning {
     fn expiry_family_options(&self) -> Options {
         let mut options = self.rarely_written_family_options();
         options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
+        options
+    }
+
+    /// The keys of the transaction log begin with a timestamp, and entries are deleted soon after they are
+    /// written. Each insertion into the memtable therefore starts its search at the previous insertion.
+    #[expect(clippy::expect_used, reason = "the option string is a constant")]
+    fn transaction_family_options(&self) -> Options {
+        let options =
+            Options::default().get_options_from_string("memtable_insert_with_hint_prefix_extractor=fixed:1");
+        let mut options = self.with_common_settings(options.expect("the option string is valid"));
+        options.set_write_buffer_size(SMALL_MEMTABLE_BYTES);
         options
     }
 
