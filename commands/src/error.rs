@@ -157,7 +157,7 @@ pub enum Failure {
     /// replicas that vote on its outcome (its Paxos acceptors) are reachable. The blocked operation had no
     /// effect.
     #[error(
-        "UNAVAILABLE a transaction on this key is in doubt until more of its nodes are reachable, try again"
+        "UNAVAILABLE an earlier write of this key is in doubt until more of its nodes are reachable, try again"
     )]
     BlockedByIntent,
     /// The node has reached its limit of operations in flight. Nothing was sent.

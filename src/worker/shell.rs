@@ -277,6 +277,10 @@ impl coordinator::Shell for WorkerShell {
         self.node.store.may_have_failed_over(key_hash, requested_at)
     }
 
+    fn has_recorded_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
+        self.node.store.has_recorded_failover(key_hash, requested_at)
+    }
+
     fn apply(&mut self, completion: CompletionTag, row: &Row<'_>) {
         if let Some(large_row) = LargeRow::of(completion, row, &mut self.outboxes.shared_buffers) {
             return self.large_rows.push(large_row);

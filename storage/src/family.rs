@@ -16,7 +16,7 @@ pub(crate) enum Family {
     /// Dirty marks. Each slot is divided into fixed ranges called *segments*. A dirty mark records that a
     /// segment has rows that have not been hashed into the slot's Merkle tree yet.
     Dirty = 5,
-    /// The transaction log: the intents and Paxos votes of unfinished transactions, sorted by transaction ID.
+    /// The transaction log: the intents and votes of unfinished transactions and compare-and-sets.
     Transactions = 6,
 }
 

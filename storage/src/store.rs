@@ -265,6 +265,11 @@ impl Store {
         self.timestamp_bounds.failed_over_until(hash) >= requested_at
     }
 
+    /// Like [`Store::may_have_failed_over`], but considers only the failovers since the store was opened.
+    pub fn has_recorded_failover(&self, hash: u64, requested_at: Hlc) -> bool {
+        self.timestamp_bounds.latest_recorded_failover(hash) >= requested_at
+    }
+
     /// Prefetches the cache entries of up to [`PREFETCH_KEYS_MAX`] keys that are about to be read, so that
     /// the CPU waits for all these memory loads at once. Affects only performance.
     pub fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {

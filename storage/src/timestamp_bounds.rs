@@ -117,7 +117,12 @@ impl TimestampBounds {
 
     /// Upper bound on the request times of the key's RMWs that another node has taken over.
     pub(crate) fn failed_over_until(&self, hash: u64) -> Hlc {
-        self.initial_bound.max(self.failovers.upper_bound(hash))
+        self.initial_bound.max(self.latest_recorded_failover(hash))
+    }
+
+    /// Like [`TimestampBounds::failed_over_until`], for the failovers since startup.
+    pub(crate) fn latest_recorded_failover(&self, hash: u64) -> Hlc {
+        self.failovers.upper_bound(hash)
     }
 
     /// Records an RMW with an unknown outcome: its row has the timestamp `hlc`, and other replicas may have

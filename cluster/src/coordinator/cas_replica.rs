@@ -6,9 +6,10 @@
 //! memory, with the key locked), and stores it when the primary sends the decision to commit.
 
 use bytes::Bytes;
-use gyre_storage::{Body, Cell, Hlc, Record, Row, StringEncoding, UnixMillis, Version};
+use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, StringEncoding, UnixMillis, Version};
 
 use super::Coordinator;
+use super::cas_vote::Proposal;
 use super::context::Context;
 use super::locks::{LockRequest, LockResult, WaitPolicy};
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
@@ -26,23 +27,26 @@ const STORE_ROUND: u8 = 2;
 
 impl Coordinator {
     /// Handles a CAS request that `primary` sent over `link`. If the local record matches `condition`, stores
-    /// `row`, or only prepares it, depending on `mode`.
+    /// `row`, or only prepares it, depending on the request's mode.
     pub(super) fn serve_cas(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
         primary: NodeId,
         (link, request): (LinkId, RequestId),
-        (mut condition, mode): (CasCondition, CasMode),
+        mut condition: CasCondition,
         row: &Row<'_>,
     ) {
         let replicas = self.env.ring.replicas(row.key.slot());
         let primary_index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
-        let is_two_phase = mode == CasMode::Prepare;
+        let is_two_phase = condition.mode == CasMode::Prepare;
         // A primary that resends a CAS has already released its own lock on the key, so waiting for the lock
         // here cannot cause a deadlock.
-        let wait_policy =
-            if mode == CasMode::Repeat { WaitPolicy::BehindAny } else { WaitPolicy::BehindLowerPriority };
+        let wait_policy = if matches!(condition.mode, CasMode::Repeat { .. }) {
+            WaitPolicy::BehindAny
+        } else {
+            WaitPolicy::BehindLowerPriority
+        };
         let lock_request = LockRequest::for_rmw(primary, primary_index, wait_policy);
         let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
         let lock_result = if self.overload_error().is_some() {
@@ -65,7 +69,10 @@ impl Coordinator {
                 shell.respond(link, &Message::CasPrepared { request, prepared_id: op.request(0) });
             }
             Comparison::Pending => {}
-            Comparison::AlreadyStored | Comparison::Conflict | Comparison::BlockedByIntent => {
+            Comparison::AlreadyStored
+            | Comparison::Obsolete
+            | Comparison::Conflict
+            | Comparison::BlockedByIntent => {
                 if lock_result == LockResult::Acquired {
                     shell.unlock(key_hash);
                 }
@@ -88,7 +95,6 @@ impl Coordinator {
             link,
             request,
             condition,
-            is_two_phase,
             cell: row.cell,
             expiry: row.expiry,
             value,
@@ -138,6 +144,23 @@ impl Coordinator {
     }
 }
 
+/// Serves a [`Message::CancelCas`], and returns the reply.
+pub(super) fn serve_cas_cancellation(
+    shell: &mut dyn Shell,
+    request: RequestId,
+    key: KeyRef<'_>,
+    ballot: Version,
+) -> Message<'static> {
+    shell.record_unknown_outcome(key, ballot);
+    // The holder of the lock may have accepted the row already, and not have committed it yet.
+    let lock_request = LockRequest { rank: ballot, wait_policy: WaitPolicy::Never };
+    if shell.lock(key.hash64(), OpId::default(), lock_request) != LockResult::Acquired {
+        return Message::Conflict { request };
+    }
+    shell.unlock(key.hash64());
+    Message::Applied { request }
+}
+
 /// The result of checking the preconditions of a CAS request against the key's local state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Comparison {
@@ -145,6 +168,9 @@ enum Comparison {
     Match,
     /// The record already contains the row: the request is a duplicate.
     AlreadyStored,
+    /// The proposal is a repeated one, and the key has been written since the row was computed. The digest
+    /// does not show this if the later writes have added an element and removed it again.
+    Obsolete,
     /// The row cannot be accepted, for example because the record has a different digest.
     Conflict,
     /// This node has prepared a transaction on the key, and cannot currently learn its outcome.
@@ -163,6 +189,7 @@ pub(super) struct CasCondition {
     requested_at: Hlc,
     /// The expected digest: that of the record from which the primary computed the row.
     expected_digest: u64,
+    mode: CasMode,
     quorum_mode: QuorumMode,
     /// Whether the row is newer than every RMW of the key that this node has abandoned without knowing its
     /// outcome (an [in-doubt](Shell::record_unknown_outcome) RMW). If the row is not newer, the CAS fails and the
@@ -171,14 +198,11 @@ pub(super) struct CasCondition {
 }
 
 impl CasCondition {
-    pub(super) fn new(
-        version: Version,
-        requested_at: Hlc,
-        expected_digest: u64,
-        quorum_mode: QuorumMode,
-    ) -> CasCondition {
+    pub(super) fn new(proposal: Proposal<'_>, mode: CasMode) -> CasCondition {
+        let Proposal { row, requested_at, expected_digest, quorum_mode } = proposal;
         CasCondition {
-            version,
+            version: row.version,
+            mode,
             requested_at,
             expected_digest,
             quorum_mode,
@@ -190,7 +214,13 @@ impl CasCondition {
     /// a failover, that no transaction blocks the key, and that the local record has the expected digest.
     fn check(&mut self, cx: &mut Context<'_>, link: LinkId) -> Comparison {
         let (key_hash, requested_at) = (cx.key.hash64(), self.requested_at);
-        if cx.shell.is_fenced_by_failover(key_hash, requested_at) {
+        let (ballot, is_fenced) = match self.mode {
+            // A restart fences all earlier requests. That must not prevent their recovery, which cannot apply
+            // an RMW twice because it never computes a new row for it.
+            CasMode::Repeat { ballot } => (ballot, cx.shell.has_recorded_failover(key_hash, requested_at)),
+            _ => (self.version.hlc, cx.shell.is_fenced_by_failover(key_hash, requested_at)),
+        };
+        if is_fenced {
             // This RMW has failed over to a new primary, but the sender (the former primary) does not know
             // that. Tell the sender, which would otherwise keep retrying.
             cx.shell.respond(link, &Message::Failover { key_hash, requested_at });
@@ -205,7 +235,8 @@ impl CasCondition {
                 Comparison::Conflict
             };
         }
-        self.is_newer_than_in_doubt_rmws = cx.shell.begin_rmw(cx.key, self.version);
+        self.is_newer_than_in_doubt_rmws =
+            cx.shell.begin_rmw(cx.key, Version { hlc: ballot, ..self.version });
         cx.read_local(READ_ROUND, ReadMode::Versions, Consistency::One)
             .map_or(Comparison::Pending, |record| self.compare(&record))
     }
@@ -213,6 +244,9 @@ impl CasCondition {
     fn compare(self, record: &Record) -> Comparison {
         match () {
             () if record.newest_version() == self.version => Comparison::AlreadyStored,
+            () if matches!(self.mode, CasMode::Repeat { .. }) && record.newest_version() > self.version => {
+                Comparison::Obsolete
+            }
             () if self.is_newer_than_in_doubt_rmws && record.digest() == self.expected_digest => {
                 Comparison::Match
             }
@@ -233,6 +267,7 @@ pub(super) fn reply_after_write(request: RequestId, body: &ResponseBody) -> Mess
 fn reply_without_write(request: RequestId, comparison: Comparison) -> Message<'static> {
     match comparison {
         Comparison::AlreadyStored => Message::Applied { request },
+        Comparison::Obsolete => Message::Superseded { request, by_rmw: true },
         Comparison::BlockedByIntent => Message::Failed { request, reason: Reason::BlockedByIntent },
         _ => Message::Conflict { request },
     }
@@ -263,7 +298,6 @@ pub(crate) struct CasReplicaOp {
     link: LinkId,
     request: RequestId,
     condition: CasCondition,
-    is_two_phase: bool,
     cell: Cell,
     expiry: Option<UnixMillis>,
     value: OwnedBody,
@@ -275,10 +309,13 @@ impl CasReplicaOp {
     fn on_compared(&mut self, cx: &mut Context<'_>, comparison: Comparison) -> Action {
         match comparison {
             Comparison::Pending => Action::Wait,
-            Comparison::AlreadyStored | Comparison::Conflict | Comparison::BlockedByIntent => {
+            Comparison::AlreadyStored
+            | Comparison::Obsolete
+            | Comparison::Conflict
+            | Comparison::BlockedByIntent => {
                 self.reply_and_remove(cx, &reply_without_write(self.request, comparison))
             }
-            Comparison::Match if !self.is_two_phase => self.store(cx),
+            Comparison::Match if self.condition.mode != CasMode::Prepare => self.store(cx),
             Comparison::Match => {
                 self.phase = Phase::Prepared;
                 cx.shell.respond(

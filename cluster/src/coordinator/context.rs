@@ -22,7 +22,7 @@ use crate::level::{Level, Quorum};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
-use crate::ring::Ring;
+use crate::ring::{Ring, bit};
 use crate::time::{MonoMicros, Now};
 
 /// The settings of a coordinator.
@@ -129,6 +129,8 @@ pub(crate) struct CoordinatorState {
     pub(crate) large_fetches: Vec<LargeFetch>,
     /// The outcomes of RMWs whose group commit has finished, until they are reported to the requesters.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
+    /// Scratch space for encoding a [vote](super::cas_vote).
+    pub(crate) vote_buffer: Vec<u8>,
 }
 
 /// The minimum delay before a slow read is *hedged*, that is, sent to one more replica. Even a prompt reply
@@ -161,6 +163,7 @@ impl CoordinatorState {
             joinable_groups: HashTable::new(),
             large_fetches: Vec::new(),
             group_outcomes: Vec::new(),
+            vote_buffer: Vec::new(),
         };
         env.update_live();
         env
@@ -285,6 +288,12 @@ impl<'a> Context<'a> {
     /// Sends a request to a peer. Returns `false` if it cannot be sent.
     pub(crate) fn send(&mut self, node: NodeId, message: &Message<'_>) -> bool {
         self.env.is_alive(node) && self.shell.send(node, message)
+    }
+
+    /// Sends a request to the `replicas` in `mask`. Returns the mask of those to which it could be sent.
+    pub(crate) fn send_to_replicas(&mut self, replicas: &Replicas, mask: u8, message: &Message<'_>) -> u8 {
+        let recipients = replicas.iter().filter(|&(index, _)| mask & bit(index) != 0);
+        recipients.filter(|&(_, node)| self.send(node, message)).fold(0, |sent, (index, _)| sent | bit(index))
     }
 
     /// Schedules a call of [`on_timer`](super::operation::Operation::on_timer) in a few milliseconds, so that a

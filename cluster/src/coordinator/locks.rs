@@ -45,6 +45,8 @@ pub enum WaitPolicy {
     /// locked the same keys locally before sending the request. Its earlier operations on those keys have
     /// therefore been decided, and are about to release the lock.
     BehindLowerPriorityOrSameNode,
+    /// The request succeeds only if the lock is free.
+    Never,
 }
 
 /// The result of a [`LockRequest`].
@@ -83,6 +85,7 @@ impl<W> LockedKey<W> {
             std::iter::once(self.holder_rank).chain(self.waiters.iter().map(|(rank, _)| *rank));
         let may_wait = match wait_policy {
             WaitPolicy::BehindAny => true,
+            WaitPolicy::Never => false,
             WaitPolicy::BehindLowerPriority => ranks_ahead.all(|other_rank| other_rank >= rank),
             WaitPolicy::BehindLowerPriorityOrSameNode => {
                 ranks_ahead.clone().all(|other_rank| other_rank >= rank)

@@ -11,6 +11,7 @@
 //! | `read`, `write`, `rmw` | quorum reads, quorum writes, read-modify-writes (RMWs) |
 //! | `primary`, `forward` | primary selection and failover; RMWs forwarded to another node |
 //! | `rmw/cas_primary`, `cas_replica` | the compare-and-set that serializes RMWs: primary side and replica side |
+//! | `cas_vote`, `rmw/recovery` | the primary's durable vote; recovery of a compare-and-set whose outcome is unknown |
 //! | `transaction` | atomic commit of several keys |
 //! | `serve` | serving the requests of other coordinators |
 //! | `rmw/group` | group commit of the RMWs that wait for the same key's lock |
@@ -43,6 +44,7 @@
 //! clock to that timestamp ([`HybridClock::observe`]) before it passes the message to the coordinator.
 
 mod cas_replica;
+mod cas_vote;
 mod context;
 mod count;
 mod fence;
@@ -267,7 +269,8 @@ impl Coordinator {
         let body = result.unwrap_or_else(ResponseBody::Failed);
         match completion {
             CompletionTag::LogDeletion(key) if matches!(failure, Some(Reason::DiskFull { .. })) => {
-                self.env.retry_deletion(now.mono, key);
+                // An entry that remained in the log would block tombstone GC.
+                self.env.delete_log_entries_soon(now.mono, [key]);
             }
             CompletionTag::LogDeletion(_) | CompletionTag::Ignored => {}
             CompletionTag::Transaction(id) => self.on_transaction_written(shell, now, id, failure),

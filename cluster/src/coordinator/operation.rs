@@ -18,7 +18,7 @@ use super::primary::PreviousAttempt;
 use super::read::ReadRound;
 use super::replay::ReplayOp;
 use super::restore::RestoreOp;
-use super::rmw::{JoinedOp, RmwOp};
+use super::rmw::{CasRecoveryOp, JoinedOp, RmwOp};
 use super::rpc::RpcOp;
 use super::scan::ScanOp;
 use super::shell::{LinkId, OpId, Shell, Tag};
@@ -201,6 +201,7 @@ pub(crate) enum AnyOperation {
     Joined(JoinedOp),
     Forward(ForwardOp),
     CasReplica(Box<CasReplicaOp>),
+    CasRecovery(Box<CasRecoveryOp>),
     Commit(Box<CommitOp>),
     Prepare(Box<PrepareOp>),
     Recovery(Box<RecoveryOp>),
@@ -234,6 +235,7 @@ impl AnyOperation {
             AnyOperation::Joined(joined) => joined,
             AnyOperation::Forward(forward) => forward,
             AnyOperation::CasReplica(cas) => &mut **cas,
+            AnyOperation::CasRecovery(recovery) => &mut **recovery,
             AnyOperation::Commit(commit) => &mut **commit,
             AnyOperation::Prepare(prepare) => &mut **prepare,
             AnyOperation::Recovery(recovery) => &mut **recovery,

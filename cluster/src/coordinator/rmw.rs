@@ -3,7 +3,8 @@
 //! 1. The RMW is routed to the key's *primary* ([`super::primary`]).
 //! 2. The primary locks the key and reads its local record.
 //! 3. A pure function computes the reply and the new row from the record ([`crate::rmw`]).
-//! 4. The primary [proposes](cas_primary) the row to the other replicas as a compare-and-set (CAS). A replica
+//! 4. The primary persists its own [vote](voting) for the row.
+//! 5. The primary [proposes](cas_primary) the row to the other replicas as a compare-and-set (CAS). A replica
 //!    accepts the row if it has the same record as the primary. Once a majority, including the primary, has
 //!    accepted it, the row is *decided* and the primary stores it. The primary releases the lock, and replies
 //!    when the client's consistency level for writes (the *write level*) is met. Remaining acknowledgments
@@ -26,7 +27,10 @@ mod events;
 mod failover;
 mod group;
 mod locking;
-mod resolve;
+mod recovery;
+mod voting;
+
+use std::sync::Arc;
 
 use gyre_storage::siblings::Dot;
 use gyre_storage::{Projection, Record, Version};
@@ -34,6 +38,9 @@ use gyre_storage::{Projection, Record, Version};
 use self::cas_primary::{Acceptors, CasProgress, CasRound};
 use self::group::Group;
 pub(crate) use self::group::JoinedOp;
+pub(crate) use self::recovery::CasRecoveryOp;
+use self::voting::LogWrites;
+use super::cas_vote::{InDoubtVote, VoteId};
 use super::context::Context;
 use super::forward::Forwarder;
 use super::operation::{Action, AnyOperation};
@@ -57,22 +64,30 @@ enum RmwPhase {
     InIncrementQueue,
     /// Waiting for the key's lock.
     Locking,
-    /// Waiting, without the key's lock, for an operation that has [priority](super::priority).
+    /// Waiting, without the key's lock, for an operation that has [priority](super::priority), or for the
+    /// recovery of an earlier vote.
     Yielding,
     /// Waiting for the local record.
     ReadingLocal,
+    PersistingVote,
     /// Waiting for another replica to accept the row.
     AwaitingCas,
     /// Reading the key at the client's consistency level for reads.
     ReadingQuorum(Box<ReadRound>),
-    /// Reading in order to [resolve] a CAS whose outcome is unknown.
-    Resolving(Box<ReadRound>),
+    /// Deleting the vote for a rejected row. `is_blocked` is set if the cause is an in-doubt write of the key.
+    WithdrawingVote {
+        is_blocked: bool,
+    },
+    /// Waiting for the [recovery] of a CAS whose outcome is unknown.
+    AwaitingRecovery(Arc<InDoubtVote>),
     /// Writing the row without a CAS, at the write level. Contains the reply to send once that level is met.
     Writing(RmwReply),
     /// The reply has been sent, and the operation continues in the background. It still waits for the local
     /// commit and, unless `skips_acks` is set, for the remaining acknowledgments. `skips_acks` is set once
     /// the deadline has passed, or if there are no acknowledgments to wait for.
-    Background { skips_acks: bool },
+    Background {
+        skips_acks: bool,
+    },
 }
 
 /// A read-modify-write on its primary.
@@ -102,11 +117,9 @@ pub(crate) struct RmwOp {
     round: u8,
     /// Whether the operation holds the key's lock.
     is_locked: bool,
-    /// Whether the operation has reserved the key, so that this node rejects other writers while the
-    /// operation [resolves](resolve) a CAS whose outcome is unknown.
-    is_reserved: bool,
-    /// How many times the operation has tried to resolve that CAS.
-    resolve_attempts: u8,
+    /// This node's vote for the row of `cas`, from the moment that it may be in the log.
+    vote: Option<VoteId>,
+    log_writes: LogWrites,
     priority: Priority,
     /// Whether an earlier read found that the replicas' digests still differed after several retries. The
     /// next read then skips those retries.
@@ -148,8 +161,8 @@ impl RmwOp {
             cas: None,
             round: 0,
             is_locked: false,
-            is_reserved: false,
-            resolve_attempts: 0,
+            vote: None,
+            log_writes: LogWrites::default(),
             priority: Priority::default(),
             has_found_divergence: false,
             is_queue_head: false,
@@ -198,6 +211,9 @@ impl RmwOp {
 
     /// Starts an attempt to compute the row.
     fn begin_attempt(&mut self, cx: &mut Context<'_>) -> Action {
+        if let Some(action) = self.wait_for_earlier_vote(cx) {
+            return action;
+        }
         // A successful CAS proves only that a majority of the replicas has the same record as this node. That
         // is not enough in three cases: if the level for reads is ALL, if hint holders may have newer rows,
         // and after a failover. In those cases, start with a quorum read.
@@ -218,10 +234,7 @@ impl RmwOp {
         }
         self.version = cx.env.new_version_after(cx.now, self.newest_read_version.unwrap_or_default());
         if self.must_yield(cx) {
-            self.unlock(cx);
-            self.phase = RmwPhase::Yielding;
-            cx.poll_soon();
-            return Action::Wait;
+            return self.retry_soon(cx);
         }
         cx.shell.begin_rmw(cx.key, self.version);
         if self.is_abstaining {
@@ -269,11 +282,16 @@ impl RmwOp {
         let Some(acceptors) = self.acceptors_for(row.cell, acceptors) else {
             return Action::time_out(self.write_quorum().needed(), 0);
         };
+        self.cas = Some(CasRound::new(cx, self, acceptors, record, row, reply));
+        // With two replicas, no majority can continue without the acceptor's row.
+        let needs_vote = acceptors.one_phase_mask() != 0 && self.replicas.len() > 2;
+        if needs_vote { self.persist_vote(cx) } else { self.propose(cx) }
+    }
+
+    fn propose(&mut self, cx: &mut Context<'_>) -> Action {
         self.round = self.round.wrapping_add(1);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, self.version);
-        let requested_at = self.earliest_requested_at().unwrap_or(self.version.hlc);
-        self.cas =
-            Some(CasRound::send(cx, &mut write, (acceptors, requested_at, self.levels), record, row, reply));
+        self.cas.as_mut().expect("the row has been computed").propose(cx, &mut write);
         (self.phase, self.write_round) = (RmwPhase::AwaitingCas, Some(write));
         self.advance(cx)
     }
@@ -402,8 +420,8 @@ impl RmwOp {
             // Another node may have acted as primary while this worker was suspended.
             return self.start_quorum_read(cx);
         }
-        if let Some(rejection) = self.check_failover(cx, record) {
-            return rejection;
+        if let Some(action) = self.check_failover(cx, record).or_else(|| self.wait_for_earlier_vote(cx)) {
+            return action;
         }
         if self.needs_whole_key(cx, record) {
             return Action::SetProjection(None);
@@ -473,23 +491,19 @@ impl RmwOp {
                 match cas.progress(write) {
                     CasProgress::Pending => Action::Wait,
                     CasProgress::Done => Action::Finish(Outcome::RmwDone(cas.reply.clone())),
-                    CasProgress::InDoubt => {
-                        let timeout_action = write.failure_action();
-                        if self.may_resolve() { self.resolve(cx) } else { timeout_action }
-                    }
-                    CasProgress::Blocked => Action::fail(Failure::BlockedByIntent),
+                    CasProgress::InDoubt if self.vote.is_some() && !cas.is_decided => self.await_recovery(cx),
+                    CasProgress::InDoubt => write.failure_action(),
+                    CasProgress::Blocked => self.withdraw_vote(cx, true),
                     CasProgress::Rejected => {
-                        if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
-                            // The forwarder has stopped waiting, and may have sent the RMW to another
-                            // replica.
-                            return self.fail_as_unavailable();
-                        }
                         cx.env.statistics.conflict_retries += 1;
                         self.claim_priority(cx);
-                        self.start_quorum_read(cx)
+                        self.withdraw_vote(cx, false)
                     }
                 }
             }
+            _ if self.log_writes.pending_count > 0 => Action::Wait,
+            (RmwPhase::PersistingVote, _) => self.on_vote_persisted(cx),
+            (&mut RmwPhase::WithdrawingVote { is_blocked }, _) => self.on_vote_withdrawn(cx, is_blocked),
             (RmwPhase::ReadingQuorum(read), _) => {
                 let result = read.advance(cx);
                 self.round = read.round;
@@ -503,11 +517,6 @@ impl RmwOp {
                     Some(Ok(record)) => self.on_quorum_read(cx, &record),
                 }
             }
-            (RmwPhase::Resolving(read), _) => {
-                let result = read.advance(cx);
-                self.round = read.round;
-                result.map_or(Action::Wait, |result| self.propose_again(cx, result.ok().as_ref()))
-            }
             (RmwPhase::Writing(reply), Some(write)) => match write.status() {
                 QuorumStatus::Pending => Action::Wait,
                 QuorumStatus::Lost => write.failure_action(),
@@ -517,8 +526,29 @@ impl RmwOp {
         }
     }
 
+    /// Continues after the acceptors have rejected the row.
+    fn on_rejected(&mut self, cx: &mut Context<'_>, is_blocked: bool) -> Action {
+        if is_blocked {
+            return Action::fail(Failure::BlockedByIntent);
+        }
+        if self.has_lost_forwarder(cx) {
+            // The forwarder has stopped waiting, and may have sent the RMW to another replica.
+            return self.fail_as_unavailable();
+        }
+        self.start_quorum_read(cx)
+    }
+
+    /// Records that other replicas may have the proposed row although this node does not.
+    fn record_unknown_outcome(&self, cx: &mut Context<'_>) {
+        cx.shell.record_unknown_outcome(cx.key, self.version);
+        if self.rmw.may_write_own_cell() {
+            cx.env.rotate_writer_id();
+        }
+    }
+
     fn is_storing_locally(&self) -> bool {
-        self.write_round.as_ref().is_some_and(WriteRound::is_storing_locally)
+        self.log_writes.pending_count > 0
+            || self.write_round.as_ref().is_some_and(WriteRound::is_storing_locally)
     }
 
     /// Post-processes an `action` that finishes the operation, and returns any other action unchanged. The
@@ -532,10 +562,7 @@ impl RmwOp {
             outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });
         }
         if let (Outcome::Failed(_), Some(_)) = (&outcome, &self.cas) {
-            cx.shell.record_unknown_outcome(cx.key, self.version);
-            if self.rmw.may_write_own_cell() {
-                cx.env.rotate_writer_id();
-            }
+            self.record_unknown_outcome(cx);
         }
         // At this point, `outcome` describes the whole group. Check it for success before it is replaced by
         // the outcome of the group's first RMW. The two can differ, because the group's row is written even

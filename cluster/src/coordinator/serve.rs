@@ -5,7 +5,8 @@
 use gyre_storage::{Cell, KeyRef, Projection, Version};
 
 use super::Coordinator;
-use super::cas_replica::CasCondition;
+use super::cas_replica::{CasCondition, serve_cas_cancellation};
+use super::cas_vote::Proposal;
 use super::forward::Forwarder;
 use super::operation::{Origin, ResponseBody};
 use super::primary::Failover;
@@ -43,8 +44,14 @@ impl Coordinator {
                 store_hints(shell, self.env.config.node, &row, hints);
             }
             Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row } => {
-                let condition = CasCondition::new(row.version, requested_at, expected_digest, quorum_mode);
-                self.serve_cas(shell, now, from, (link, request), (condition, mode), &row);
+                let condition =
+                    CasCondition::new(Proposal { row, requested_at, expected_digest, quorum_mode }, mode);
+                self.serve_cas(shell, now, from, (link, request), condition, &row);
+            }
+            Message::CancelCas { request, ballot, key } => {
+                let reply =
+                    serve_cas_cancellation(shell, request, key, Version { hlc: ballot, node: from.0 });
+                shell.respond(link, &reply);
             }
             Message::Prepare { request, bytes } => {
                 self.serve_prepare(shell, now, from, (link, request), bytes);

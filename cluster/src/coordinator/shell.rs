@@ -16,8 +16,22 @@ use crate::time::MonoMicros;
 use crate::topology::DatabaseRange;
 use crate::transaction::{TransactionId, TransactionPart};
 
-/// The key of an entry in the transaction log, where a node persists its intents and Paxos votes.
+/// The key of an entry in the transaction log, where a node persists its intents and votes.
 pub(super) type LogKey = [u8; 20];
+
+/// Large values are split into log entries of this size, so that no single write to the log blocks the
+/// store's other writers for long.
+pub(super) const LOG_CHUNK_BYTES: usize = 1 << 20;
+
+/// The key of the log entry number `index` of the transaction or vote that `version` identifies.
+pub(super) fn log_key(version: Version, index: u32) -> LogKey {
+    let mut key = [0; 20];
+    let (version_bytes, index_bytes) = key.split_at_mut(16);
+    version_bytes
+        .copy_from_slice(&(u128::from(version.hlc.0) << 64 | u128::from(version.node)).to_be_bytes());
+    index_bytes.copy_from_slice(&index.to_be_bytes());
+    key
+}
 
 /// The shell's ID for an operation that it has started. The coordinator does not interpret the ID, and passes
 /// it back with the outcome.
@@ -180,8 +194,13 @@ pub trait Shell {
     fn record_failover(&mut self, key_hash: u64, requested_at: Hlc);
 
     /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at
-    /// `requested_at`.
+    /// `requested_at`. Fences are not persisted, so all requests from before this node's start count as
+    /// fenced.
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
+
+    /// Like [`is_fenced_by_failover`](Shell::is_fenced_by_failover), but considers only the fences that were
+    /// set since this node started.
+    fn has_recorded_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
 
     /// Adds `row` to the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) once
     /// the batch has committed or failed, unless the completion tag is [`CompletionTag::Ignored`]. The rows

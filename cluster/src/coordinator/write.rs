@@ -349,6 +349,11 @@ impl WriteRound {
         self.required_local_index.is_some_and(|index| self.quorum.pending_mask() & bit(index) != 0)
     }
 
+    /// Whether the write requires this node to store the row, and this node has done so.
+    pub(crate) fn is_stored_locally(&self) -> bool {
+        self.required_local_index.is_some_and(|index| self.quorum.has_acked(index))
+    }
+
     /// Ends the round. For every replica that may lack the row and has no hint yet, stores a hint on a node
     /// that has the row. If no node has acknowledged the row, there is nothing to hand off.
     pub(crate) fn store_missing_hints(&self, cx: &mut Context<'_>) {

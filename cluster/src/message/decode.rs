@@ -87,7 +87,7 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
             let mode = match reader.u8()? {
                 0 => CasMode::Store,
                 1 => CasMode::Prepare,
-                2 => CasMode::Repeat,
+                2 => CasMode::Repeat { ballot: Hlc(reader.u64()?) },
                 _ => return Err(DecodeError::Malformed),
             };
             let quorum_mode = if reader.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
@@ -98,6 +98,11 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
                 _ => return Err(DecodeError::Malformed),
             }
         }
+        kind::CANCEL_CAS => Message::CancelCas {
+            request: read_request(reader)?,
+            ballot: Hlc(reader.u64()?),
+            key: read_key(reader)?,
+        },
         kind::CONFLICT => Message::Conflict { request: read_request(reader)? },
         kind::CAS_PREPARED => {
             Message::CasPrepared { request: read_request(reader)?, prepared_id: read_request(reader)? }

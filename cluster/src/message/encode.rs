@@ -6,7 +6,7 @@ use gyre_storage::{
     Body, Cell, KeyChange, KeyCount, KeyRef, LiveKey, Projection, Row, StringEncoding, Version,
 };
 
-use super::{HintTargets, Message, Reason, RequestId, ScanRange, flag, kind, projection, reason};
+use super::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange, flag, kind, projection, reason};
 use crate::level::{Level, QuorumMode};
 use crate::wire;
 
@@ -27,8 +27,21 @@ impl Message<'_> {
                 put_header(out, kind::CAS, *request);
                 put_u64(out, requested_at.0);
                 put_u64(out, *expected_digest);
-                out.extend([*mode as u8, u8::from(*quorum_mode == QuorumMode::Strict)]);
+                match mode {
+                    CasMode::Store => out.push(0),
+                    CasMode::Prepare => out.push(1),
+                    CasMode::Repeat { ballot } => {
+                        out.push(2);
+                        put_u64(out, ballot.0);
+                    }
+                }
+                out.push(u8::from(*quorum_mode == QuorumMode::Strict));
                 put_row(out, row, HintTargets::NONE);
+            }
+            Message::CancelCas { request, ballot, key } => {
+                put_header(out, kind::CANCEL_CAS, *request);
+                put_u64(out, ballot.0);
+                put_key(out, key);
             }
             Message::Conflict { request } => put_header(out, kind::CONFLICT, *request),
             Message::CasPrepared { request, prepared_id } => {

@@ -36,7 +36,7 @@
 //! | 27 | InProgress | request |
 //! | 28 | RoutingEpoch | epoch |
 //! | 29 | Superseded | request, whether the newer write may be a read-modify-write |
-//! | 30 | Cas | request, request time, expected digest, mode, whether the quorum is strict, then all fields of Apply except `request` |
+//! | 30 | Cas | request, request time, expected digest, mode, [ballot], whether the quorum is strict, then all fields of Apply except `request` |
 //! | 31 | Conflict | request |
 //! | 32 | CasPrepared | request, the replica's ID for the prepared row |
 //! | 33 | CasDecision | request, the ID from CasPrepared, whether to commit |
@@ -53,6 +53,7 @@
 //! | 46 | Paxos | request, transaction, Paxos request, [members] |
 //! | 47 | Voted | request, Paxos reply |
 //! | 48 | Forget | transaction |
+//! | 49 | CancelCas | request, ballot, key |
 //! | 50 | Rpc | request, payload |
 //! | 51 | RpcReply | request, reply |
 //! | 52 | RunTransaction | request, commands |
@@ -66,6 +67,7 @@
 
 mod decode;
 mod encode;
+pub(crate) mod kind;
 #[cfg(test)]
 mod tests;
 
@@ -153,14 +155,15 @@ impl<'a> HintTargets<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CasMode {
     /// Store the row at once, because this replica and the primary form a majority.
-    Store = 0,
+    Store,
     /// Lock the key and hold the row, but store it only when a [`Message::CasDecision`] commits it. The reply
     /// is [`Message::CasPrepared`].
-    Prepare = 1,
+    Prepare,
     /// Like `Store`, but the primary is proposing the row again because the outcome of its first proposal is
     /// unknown. The primary holds no lock, so the replica can wait for the key's lock without risking
-    /// deadlock.
-    Repeat = 2,
+    /// deadlock. A [`Message::CancelCas`] applies to this request only if it has at least this `ballot`. A
+    /// replica that has a newer row of the key stores nothing, and replies with [`Message::Superseded`].
+    Repeat { ballot: Hlc },
 }
 
 /// The reason why a replica did not complete a request.
@@ -248,7 +251,7 @@ pub enum Message<'a> {
     Cas {
         request: RequestId,
         /// When the RMW was requested: the time in the [`Message::Rmw`] that forwarded it to the primary, or
-        /// the row's timestamp if the client is connected to the primary itself.
+        /// the maximum timestamp if the RMW cannot fail over.
         requested_at: Hlc,
         /// The digest of the record from which the row was computed.
         expected_digest: u64,
@@ -256,6 +259,9 @@ pub enum Message<'a> {
         quorum_mode: QuorumMode,
         row: Row<'a>,
     },
+    /// From now on, reject the compare-and-sets of `key` whose row or ballot is not newer than `ballot`.
+    /// Answered by [`Message::Applied`], or by [`Message::Conflict`] if such a row may be about to be stored.
+    CancelCas { request: RequestId, ballot: Hlc, key: KeyRef<'a> },
     /// The record does not have the expected digest, and nothing was stored.
     Conflict { request: RequestId },
     /// The row is prepared and its key locked, for a limited time.
@@ -481,6 +487,7 @@ impl<'a> Message<'a> {
             | Message::MergeRows { request, .. }
             | Message::Rmw { request, .. }
             | Message::Cas { request, .. }
+            | Message::CancelCas { request, .. }
             | Message::CasDecision { request, .. }
             | Message::Prepare { request, .. }
             | Message::Scan { request, .. }
@@ -511,58 +518,6 @@ pub enum DecodeError {
     /// The bytes are corrupt or malicious. Close the link.
     #[error("malformed message")]
     Malformed,
-}
-
-pub(crate) mod kind {
-    pub(crate) const APPLY: u8 = 1;
-    pub(crate) const APPLIED: u8 = 2;
-    pub(crate) const READ: u8 = 3;
-    pub(crate) const DIGEST: u8 = 4;
-    pub(crate) const FOUND: u8 = 5;
-    pub(crate) const DIGEST_REPLY: u8 = 6;
-    pub(crate) const MERGE_ROWS: u8 = 7;
-    pub(crate) const RMW: u8 = 8;
-    pub(crate) const RMW_RESULT: u8 = 9;
-    pub(crate) const FAILED: u8 = 10;
-    pub(crate) const SCAN: u8 = 11;
-    pub(crate) const SCANNED: u8 = 12;
-    pub(crate) const COUNT: u8 = 13;
-    pub(crate) const COUNTED: u8 = 14;
-    pub(crate) const CLOCK_READ: u8 = 15;
-    pub(crate) const CLOCK_REPLY: u8 = 16;
-    pub(crate) const FLUSH: u8 = 17;
-    pub(crate) const FLUSHED: u8 = 18;
-    pub(crate) const TOPOLOGY: u8 = 19;
-    pub(crate) const BOOTSTRAP: u8 = 20;
-    pub(crate) const PING: u8 = 21;
-    pub(crate) const PONG: u8 = 22;
-    pub(crate) const GOSSIP: u8 = 23;
-    pub(crate) const STORE_HINT: u8 = 24;
-    pub(crate) const ANTI_ENTROPY: u8 = 25;
-    pub(crate) const IN_PROGRESS: u8 = 27;
-    pub(crate) const ROUTING_EPOCH: u8 = 28;
-    pub(crate) const SUPERSEDED: u8 = 29;
-    pub(crate) const CAS: u8 = 30;
-    pub(crate) const CONFLICT: u8 = 31;
-    pub(crate) const CAS_PREPARED: u8 = 32;
-    pub(crate) const CAS_DECISION: u8 = 33;
-    pub(crate) const FAILOVER: u8 = 34;
-    pub(crate) const CLOSING: u8 = 35;
-    pub(crate) const CHANGES_REQUEST: u8 = 36;
-    pub(crate) const CHANGES: u8 = 37;
-    pub(crate) const PRIORITY: u8 = 38;
-    pub(crate) const TOMBSTONE_GC: u8 = 40;
-    pub(crate) const RING_PAXOS: u8 = 41;
-    pub(crate) const KEY_USAGE: u8 = 42;
-    pub(crate) const PREPARE: u8 = 43;
-    pub(crate) const PREPARED: u8 = 44;
-    pub(crate) const CANCEL: u8 = 45;
-    pub(crate) const PAXOS: u8 = 46;
-    pub(crate) const VOTED: u8 = 47;
-    pub(crate) const FORGET: u8 = 48;
-    pub(crate) const RPC: u8 = 50;
-    pub(crate) const RPC_REPLY: u8 = 51;
-    pub(crate) const RUN_TRANSACTION: u8 = 52;
 }
 
 /// Flags in the length field of a key that select its *projection*: the part of the record that a read needs.

@@ -112,6 +112,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
             let row = row(Cell::Counter { actor: *number }, counter, None);
             Message::Apply { request, row, hints }
         }
+        3 if *flag => Message::CancelCas { request, ballot: Hlc(*number), key },
         3 => Message::Applied { request },
         4 if *flag => Message::Superseded { request, by_rmw: value.is_empty() },
         4 => Message::Read {
@@ -128,8 +129,8 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         6 => Message::Digest { request, level: Consistency::Quorum.into(), key },
         7 if *flag => {
             let row = row(Cell::Register, Body::Value(value), expiry);
-            let mode =
-                [CasMode::Store, CasMode::Prepare, CasMode::Repeat][usize::try_from(*number % 3).unwrap()];
+            let mode = [CasMode::Store, CasMode::Prepare, CasMode::Repeat { ballot: Hlc(*number) }]
+                [usize::try_from(*number % 3).unwrap()];
             let requested_at = Hlc(*id);
             Message::Cas {
                 request,

@@ -56,6 +56,9 @@ impl Node {
         let is_stored = result.is_ok();
         let row_ids = std::mem::take(&mut pending.row_ids);
         if is_stored {
+            if let Err(message) = row_ids.iter().try_for_each(|&id| env.forks.check_stored(id)) {
+                env.journal.record_violation(message);
+            }
             env.receipts.record_stored(self.index, row_ids, env.queue.now());
         }
         for hint in hints {

@@ -13,6 +13,7 @@ use gyre_cluster::topology::{Plan as RingPlan, Rings, Topology};
 use gyre_cluster::tracking::Invalidation;
 use gyre_storage::{Hlc, Slot};
 
+use crate::checkers::forks::ForkChecker;
 use crate::checkers::handoff::HandoffChecker;
 use crate::checkers::journal::Journal;
 use crate::checkers::receipts::ReceiptChecker;
@@ -40,6 +41,7 @@ pub(crate) struct Env {
     pub(crate) handoff: HandoffChecker,
     /// Checks that `WAIT` never counts more nodes than have stored a write.
     pub(crate) receipts: ReceiptChecker,
+    pub(crate) forks: ForkChecker,
     /// The *planted bug* that is enabled in this run, if any: a deliberate defect that the checkers must
     /// detect.
     pub(crate) bug: Option<PlantedBug>,
@@ -124,6 +126,7 @@ impl Env {
             journal: Journal::new(plan),
             handoff: HandoffChecker::default(),
             receipts: ReceiptChecker::default(),
+            forks: ForkChecker::new(plan.has_ring_changes),
             bug: plan.bug,
             trace: plan.trace,
             keys_with_dropped_siblings: Vec::new(),

@@ -102,6 +102,8 @@ pub enum PlantedBug {
     ReadsDoNotWait,
     /// Intents and votes do not survive a restart.
     IntentLostInCrash,
+    /// The primary's vote in a compare-and-set does not survive a restart.
+    CasVoteLostInCrash,
     /// A participant drops its intent when it suspects that the coordinator has failed.
     IntentDropped,
     /// A transaction's coordinator keeps waiting for a majority of the participants to prepare, although so
@@ -124,7 +126,7 @@ pub enum PlantedBug {
 
 impl PlantedBug {
     /// All planted bugs.
-    pub const ALL: [PlantedBug; 44] = [
+    pub const ALL: [PlantedBug; 45] = [
         PlantedBug::AckBeforeApply,
         PlantedBug::NoReadRepair,
         PlantedBug::LastArrivalWins,
@@ -161,6 +163,7 @@ impl PlantedBug {
         PlantedBug::AppliedBeforePrepared,
         PlantedBug::ReadsDoNotWait,
         PlantedBug::IntentLostInCrash,
+        PlantedBug::CasVoteLostInCrash,
         PlantedBug::IntentDropped,
         PlantedBug::RejectionIgnored,
         PlantedBug::RecoveryDelayed,
@@ -210,6 +213,7 @@ impl PlantedBug {
             PlantedBug::AppliedBeforePrepared => "applied-before-prepared",
             PlantedBug::ReadsDoNotWait => "reads-do-not-wait",
             PlantedBug::IntentLostInCrash => "intent-lost-in-crash",
+            PlantedBug::CasVoteLostInCrash => "cas-vote-lost-in-crash",
             PlantedBug::IntentDropped => "intent-dropped",
             PlantedBug::RejectionIgnored => "rejection-ignored",
             PlantedBug::RecoveryDelayed => "recovery-delayed",

@@ -277,6 +277,10 @@ impl Shell for SimShell<'_> {
             && self.store.may_have_failed_over(key_hash, requested_at)
     }
 
+    fn has_recorded_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
+        self.store.has_recorded_failover(key_hash, requested_at)
+    }
+
     fn apply(&mut self, completion: CompletionTag, row: &Row<'_>) {
         self.env.trace(format_args!("{}: stores {row:?}", self.address.node));
         match completion {
@@ -320,7 +324,14 @@ impl Shell for SimShell<'_> {
         // Like the server, persist an upper bound of the clock before the reply is sent.
         let _ = self.store.persist_clock(self.hlc.latest());
         self.schedule_commit();
-        self.pending.batch.put_transaction_entry(key, value);
+        let voted_row = value.and_then(|value| voted_row(key, value));
+        if let Some((row, expected_digest)) = &voted_row {
+            self.env.forks.record_proposal(row, *expected_digest);
+            // The row exists from now on, because a recovery may send it even after a restart.
+            self.record_coordinated_row(row);
+        }
+        let is_lost = voted_row.is_some() && self.env.bug == Some(PlantedBug::CasVoteLostInCrash);
+        self.pending.batch.put_transaction_entry(key, value.filter(|_| !is_lost));
         self.pending.waiters.push(CommitWaiter { completion, register_write: None });
     }
 
@@ -387,6 +398,15 @@ impl Shell for SimShell<'_> {
         self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.address.node));
         self.env.receipts.end(tag, &outcome, receipt, self.env.bug, self.env.queue.now());
         self.env.finished_operations.push((tag, outcome));
+    }
+}
+
+/// The proposed row and its expected digest, if a log entry is a primary's vote in a compare-and-set.
+fn voted_row<'a>(key: &[u8], value: &'a [u8]) -> Option<(Row<'a>, u64)> {
+    let is_vote = key.ends_with(&(1_u32 << 31).to_be_bytes());
+    match Message::decode(value.get(size_of::<u32>()..).filter(|_| is_vote)?) {
+        Ok(Message::Cas { row, expected_digest, .. }) => Some((row, expected_digest)),
+        other => panic!("a simulated vote is a proposal that fits in one entry: {other:?}"),
     }
 }
 

@@ -78,6 +78,11 @@ pub(crate) struct TransactionWorkload {
 }
 
 impl TransactionWorkload {
+    pub(crate) fn new(plan: &RunPlan) -> TransactionWorkload {
+        let has_two_phase_cas = plan.replication_factor.min(plan.node_count) > 3 || plan.has_ring_changes;
+        TransactionWorkload { checker: TransactionChecker::new(has_two_phase_cas), ..Default::default() }
+    }
+
     /// Finds the step that runs `transaction`, unless its request has ended. The match is unique, because a
     /// request never contains two equal transactions.
     fn step_mut(&mut self, request_id: u64, transaction: &Transaction) -> Option<&mut Step> {

@@ -129,7 +129,7 @@ impl World {
             resumed_at: vec![0; plan.node_count],
             freezes: Vec::new(),
             double_crashes: 0,
-            transactions: TransactionWorkload::default(),
+            transactions: TransactionWorkload::new(&plan),
             plan,
         };
         world.initialize();
@@ -412,6 +412,7 @@ impl World {
     /// Tells the checkers that `node` has lost data. For the keys that the node may have stored, the checkers
     /// then expect reads to return only what the replicas still hold.
     pub(crate) fn handle_data_loss(&mut self, node: usize, loss: DataLoss) {
+        self.env.forks.is_disabled = true;
         self.env.handoff.record_hint_loss(self.env.queue.now());
         if loss == DataLoss::Disk {
             // The node may have acknowledged a `FLUSHDB` that is still in progress, and has now lost its

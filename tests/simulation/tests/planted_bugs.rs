@@ -9,7 +9,7 @@ const THREADS: usize = 2;
 
 /// Each bug, with the maximum number of seeds that may be tried before it is caught. `docs/simulation.md`
 /// lists how many seeds it actually takes to catch each one.
-const SEED_LIMITS: [(PlantedBug, u64); 44] = [
+const SEED_LIMITS: [(PlantedBug, u64); 45] = [
     (PlantedBug::AckBeforeApply, 20),
     (PlantedBug::NoReadRepair, 30),
     (PlantedBug::LastArrivalWins, 10),
@@ -46,6 +46,7 @@ const SEED_LIMITS: [(PlantedBug, u64); 44] = [
     (PlantedBug::AppliedBeforePrepared, 5),
     (PlantedBug::ReadsDoNotWait, 100),
     (PlantedBug::IntentLostInCrash, 100),
+    (PlantedBug::CasVoteLostInCrash, 200),
     (PlantedBug::IntentDropped, 100),
     (PlantedBug::RejectionIgnored, 30),
     (PlantedBug::RecoveryDelayed, 100),
@@ -103,6 +104,8 @@ fn assert_caught(is_chosen: impl Fn(PlantedBug) -> bool) {
             // This bug needs a failover. In a small cluster, a link that stalls is more likely to be a link
             // to a key's primary.
             PlantedBug::OldPrimaryAccepted => Some(3),
+            // With three nodes, every crash affects every key.
+            PlantedBug::CasVoteLostInCrash => Some(3),
             _ => None,
         };
         let base_options = SimulationOptions { bug: Some(bug), nodes, ..SimulationOptions::default() };

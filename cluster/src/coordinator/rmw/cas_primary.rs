@@ -8,7 +8,8 @@
 //! to the replicas that reported a conflict.
 //!
 //! - **With three replicas, any one acceptor completes the majority.** It stores the row immediately, so the
-//!   CAS takes a single round trip.
+//!   CAS takes a single round trip. The primary has persisted its own [vote](crate::coordinator::cas_vote)
+//!   by then.
 //! - **If several acceptors are needed**, with more replicas or during a ring transition, the CAS is a
 //!   two-phase commit. The acceptors prepare the row, and store it in a second round trip once a majority has
 //!   prepared. If an acceptor stops waiting and drops the row before the decision arrives, the client learns
@@ -21,9 +22,10 @@
 //! would then be lost. To prevent that, every replica in the majority answers such a write with
 //! [`Message::Superseded`], and the write's coordinator resends it with a new version.
 
-use gyre_storage::{Cell, Hlc, Record, Version};
+use gyre_storage::{Cell, Hlc, KeyRef, Record, Version};
 
-use super::{Context, Replicas, WriteRound};
+use super::{Context, Replicas, RmwOp, WriteRound};
+use crate::coordinator::cas_vote::Proposal;
 use crate::coordinator::operation::{Response, ResponseBody};
 use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
 use crate::message::{CasMode, Levels, Message, Reason, RequestId};
@@ -85,6 +87,11 @@ impl Acceptors {
         (mask != 0 && !self.is_two_phase).then_some(Acceptors { mask, ..self })
     }
 
+    /// The mask of the replicas of which each forms a majority with the primary.
+    pub(super) fn one_phase_mask(self) -> u8 {
+        if self.is_two_phase { 0 } else { self.mask }
+    }
+
     /// Whether the primary is a majority by itself, because it is the key's only replica.
     pub(super) fn primary_decides_alone(self) -> bool {
         self.mask == 0
@@ -116,9 +123,8 @@ pub(super) struct CasRound {
     prepared_acceptors: Vec<(usize, RequestId)>,
     /// Tracks which replicas have accepted and stored the row, and whether they form a majority.
     acceptance_quorum: Quorum,
-    /// Whether the acceptors first prepare the row, and store it only after it has been decided.
-    is_two_phase: bool,
-    is_decided: bool,
+    acceptors: Acceptors,
+    pub(super) is_decided: bool,
     /// Whether an acceptor may have stored the row without acknowledging it.
     is_in_doubt: bool,
 }
@@ -139,83 +145,59 @@ pub(super) enum CasProgress {
 }
 
 impl CasRound {
-    /// Proposes `row`, computed from `record`, to the `acceptors`. `requested_at` is the time at which the
-    /// RMW was requested. `write` tracks the acknowledgments that the client's consistency level requires.
-    pub(super) fn send(
-        cx: &mut Context<'_>,
-        write: &mut WriteRound,
-        (acceptors, requested_at, levels): (Acceptors, Hlc, Levels),
+    /// Creates the CAS by which `rmw` proposes `row`, computed from `record`, to the `acceptors`.
+    pub(super) fn new(
+        cx: &Context<'_>,
+        rmw: &RmwOp,
+        acceptors: Acceptors,
         record: &Record,
         row: NewRow,
         reply: RmwReply,
     ) -> CasRound {
-        let updates_all_replicas = levels.write == Consistency::All && !write.replicas.has_absent_owners();
+        let RmwOp { replicas, levels, .. } = rmw;
+        let updates_all_replicas = levels.write == Consistency::All && !replicas.has_absent_owners();
         let previous_counter = (updates_all_replicas && matches!(row.cell, Cell::Counter { .. }))
             .then(|| record.clone().detach_from_cache());
-        let mut cas = CasRound {
+        CasRound {
             row,
-            version: write.version,
+            version: rmw.version,
             reply,
-            requested_at,
+            requested_at: rmw.earliest_requested_at().unwrap_or(Proposal::NO_FAILOVER),
             expected_digest: record.digest(),
             quorum_mode: levels.quorum_mode,
             previous_counter,
             asked_mask: 0,
             conflict_mask: 0,
             blocked_mask: 0,
-            primary_bit: write
-                .replicas
+            primary_bit: replicas
                 .index_of(cx.env.config.node)
                 .filter(|_| acceptors.is_primary_counted)
                 .map_or(0, bit),
             prepared_acceptors: Vec::new(),
-            acceptance_quorum: write.replicas.quorum(Consistency::Quorum),
-            is_two_phase: acceptors.is_two_phase,
+            acceptance_quorum: replicas.quorum(Consistency::Quorum),
+            acceptors,
             is_decided: false,
             is_in_doubt: false,
-        };
-        let mode = if acceptors.is_two_phase { CasMode::Prepare } else { CasMode::Store };
-        cas.send_to(cx, write, acceptors.mask, mode);
-        if acceptors.primary_decides_alone() {
-            cas.decide(cx, write);
         }
-        cas
     }
 
-    /// Sends the CAS request to the replicas in the mask `acceptors`.
-    fn send_to(&mut self, cx: &mut Context<'_>, write: &WriteRound, acceptors: u8, mode: CasMode) {
+    pub(super) fn proposal<'a>(&'a self, key: KeyRef<'a>) -> Proposal<'a> {
+        let CasRound { requested_at, expected_digest, quorum_mode, .. } = *self;
+        Proposal { row: self.row.to_row(key, self.version), requested_at, expected_digest, quorum_mode }
+    }
+
+    /// Sends the row to the acceptors. `write` tracks the acknowledgments that the client's consistency level
+    /// requires.
+    pub(super) fn propose(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         if let NewBody::Value(value, _) = &self.row.body {
             cx.shell.share_buffer(value);
         }
-        let CasRound { requested_at, expected_digest, quorum_mode, .. } = *self;
-        let (request, row) = (write.request(cx), self.row.to_row(cx.key, self.version));
-        for (index, node) in write.replicas.iter().filter(|(index, _)| acceptors & bit(*index) != 0) {
-            if cx.send(node, &Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row })
-            {
-                self.asked_mask |= bit(index);
-            }
+        if self.acceptors.primary_decides_alone() {
+            return self.decide(cx, write);
         }
-    }
-
-    /// Whether proposing the row again could decide it. That is the case if the row is still undecided, the
-    /// CAS has only one phase, and an acceptor has reported a conflict: that acceptor may accept the row once
-    /// it has been repaired.
-    pub(super) fn may_repeat(&self) -> bool {
-        !self.is_decided && !self.is_two_phase && self.conflict_mask != 0
-    }
-
-    /// Whether the proposed row was computed from `record`, or is already the newest row of `record`.
-    pub(super) fn is_applicable_to(&self, record: &Record) -> bool {
-        record.digest() == self.expected_digest || record.newest_version() == self.version
-    }
-
-    /// Proposes the row again to the acceptors that have reported a conflict. `write` tracks the replies to
-    /// this new attempt.
-    pub(super) fn repeat(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
-        assert!(self.may_repeat() && self.is_in_doubt, "only a CAS with an unknown outcome is repeated");
-        let acceptors = std::mem::take(&mut self.conflict_mask);
-        (self.asked_mask, self.acceptance_quorum) = (0, self.acceptance_quorum.without_replies());
-        self.send_to(cx, write, acceptors, CasMode::Repeat);
+        let mode = if self.acceptors.is_two_phase { CasMode::Prepare } else { CasMode::Store };
+        let message = self.proposal(cx.key).message(write.request(cx), mode);
+        self.asked_mask = cx.send_to_replicas(&write.replicas, self.acceptors.mask, &message);
     }
 
     /// Handles a replica's response. The caller must already have passed the response to `write`.
@@ -246,7 +228,7 @@ impl CasRound {
                 self.acceptance_quorum.fail(index);
                 let is_outcome_unknown =
                     matches!(response.body, ResponseBody::Failed(Reason::Storage) | ResponseBody::PeerLost);
-                self.is_in_doubt |= is_outcome_unknown && !self.is_two_phase;
+                self.is_in_doubt |= is_outcome_unknown && !self.acceptors.is_two_phase;
                 if matches!(response.body, ResponseBody::Failed(Reason::BlockedByIntent)) {
                     self.blocked_mask |= bit(index);
                 }
@@ -282,7 +264,7 @@ impl CasRound {
     /// After an increment at the level ALL, a read of any single replica must return at least the value that
     /// the increment returned. The row holds only this node's share of that value, so in this case the
     /// replicas receive the whole counter.
-    fn send_decided_row(&self, cx: &mut Context<'_>, write: &mut WriteRound, mask: u8) {
+    pub(super) fn send_decided_row(&self, cx: &mut Context<'_>, write: &mut WriteRound, mask: u8) {
         let (key, request) = (cx.key, write.request(cx));
         let row = self.row.to_row(key, self.version);
         let Some(previous_counter) = &self.previous_counter else { return write.send_to(cx, &row, mask) };

@@ -1,5 +1,7 @@
 //! Dispatches responses and timer events to the current phase of a read-modify-write.
 
+use std::sync::Arc;
+
 use super::{RmwOp, RmwPhase};
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Operation, Response, ResponseBody};
@@ -38,6 +40,9 @@ impl Operation for RmwOp {
             );
         }
         let is_current_local_reply = response.round == self.round && cx.is_self(response.from);
+        if is_current_local_reply && self.log_writes.pending_count > 0 {
+            self.log_writes.on_result(&response.body);
+        }
         let action = match (&mut self.phase, response.body) {
             (RmwPhase::Background { .. }, _) => return self.advance_background(cx),
             (RmwPhase::InIncrementQueue, ResponseBody::Locked) => self.on_queue_head_reached(cx),
@@ -53,7 +58,7 @@ impl Operation for RmwOp {
                 self.change_projection(cx)
             }
             (RmwPhase::ReadingLocal, ResponseBody::Failed(_)) if is_current_local_reply => self.abstain(cx),
-            (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read), body) => {
+            (RmwPhase::ReadingQuorum(read), body) => {
                 read.receive(cx, Response { body, ..response });
                 self.advance(cx)
             }
@@ -68,15 +73,18 @@ impl Operation for RmwOp {
     }
 
     fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
-        if matches!(self.phase, RmwPhase::Yielding) {
-            let action = self.lock(cx);
-            return self.finalize(cx, action);
-        }
-        let (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read)) = &mut self.phase else {
-            return Action::Wait;
+        let action = match &mut self.phase {
+            RmwPhase::Yielding => self.lock(cx),
+            RmwPhase::AwaitingRecovery(vote) => {
+                let vote = Arc::clone(vote);
+                self.poll_recovery(cx, &vote)
+            }
+            RmwPhase::ReadingQuorum(read) => {
+                read.hedge(cx);
+                self.advance(cx)
+            }
+            _ => Action::Wait,
         };
-        read.hedge(cx);
-        let action = self.advance(cx);
         self.finalize(cx, action)
     }
 
@@ -103,6 +111,7 @@ impl Operation for RmwOp {
         }
         // The local store has finished writing the row, so release the lock without waiting for the other
         // replicas' acknowledgments.
+        self.close_vote(cx);
         self.release(cx);
         let skips_acks = matches!(self.phase, RmwPhase::Background { skips_acks: true });
         let has_all_replies = self.write_round.as_ref().is_none_or(WriteRound::has_all_replies);
@@ -110,6 +119,7 @@ impl Operation for RmwOp {
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {
+        self.close_vote(cx);
         self.end_cas(cx);
         if let Some(write) = &self.write_round {
             write.store_missing_hints(cx);

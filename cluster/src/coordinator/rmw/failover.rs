@@ -68,6 +68,14 @@ impl RmwOp {
         self.forwarder.into_iter().chain(self.group.forwarders())
     }
 
+    /// Whether a forwarding node has become unreachable. A stall of this worker's link to that node does not
+    /// count while the request is recent, because the request shows that the node's own link works.
+    pub(super) fn has_lost_forwarder(&self, cx: &Context<'_>) -> bool {
+        let is_recent = cx.now.mono.since(self.started_at) < cx.env.config.stall_timeout / 4;
+        let is_reachable = |node| cx.env.is_alive(node) || is_recent && cx.env.peers.linked.contains(&node);
+        self.forwarders().any(|forwarder| !is_reachable(forwarder.node))
+    }
+
     /// The earliest request time among those RMWs in the group commit that were forwarded and may still fail
     /// over; `None` if there are no such RMWs.
     pub(super) fn earliest_requested_at(&self) -> Option<Hlc> {

@@ -100,13 +100,16 @@ impl RmwOp {
         }
     }
 
-    /// Releases everything that the operation holds: its [reservation](super::resolve) of the key (which
-    /// makes this node reject other writers), the key's lock, and its place at the front of the queue of
-    /// increments.
+    /// Releases the key's lock, and starts another attempt after a short pause.
+    pub(super) fn retry_soon(&mut self, cx: &mut Context<'_>) -> Action {
+        self.unlock(cx);
+        self.phase = RmwPhase::Yielding;
+        cx.poll_soon();
+        Action::Wait
+    }
+
+    /// Releases the key's lock, and the operation's place at the front of the queue of increments.
     pub(super) fn release(&mut self, cx: &mut Context<'_>) {
-        if std::mem::take(&mut self.is_reserved) {
-            cx.env.config.transactions.release_reservation(cx.key.hash64());
-        }
         self.unlock(cx);
         if std::mem::take(&mut self.is_queue_head) {
             cx.shell.unlock(increment_queue_lock_id(cx.key.hash64()));

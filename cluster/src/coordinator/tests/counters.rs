@@ -108,6 +108,7 @@ fn an_increment_with_an_unknown_outcome_is_not_overwritten_by_the_next_one() {
     let row_in_doubt = harness.cas_row();
     harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
+    super::votes::run_recovery(&mut harness, &[(2, &Record::ABSENT), (3, &Record::ABSENT)]);
     harness.shell.sent.clear();
     add(&mut harness, 1);
     assert_eq!(harness.cas_row().merge(&row_in_doubt).view(WALL_CLOCK), Some(ValueView::Integer(6)));

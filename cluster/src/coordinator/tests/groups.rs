@@ -32,6 +32,7 @@ fn collection_outcome(reply: CommandResult) -> Outcome {
 fn grant_next_lock(harness: &mut Harness) {
     let (op, hash) = harness.shell.granted_locks.remove(0);
     harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
+    harness.commit_votes();
 }
 
 #[test]
@@ -119,6 +120,7 @@ fn all_commands_of_a_group_time_out_when_the_first_command_of_the_group_does() {
         !harness.is_pending(second) && !harness.is_pending(third),
         "the third increment has joined the group of the second, so both time out together"
     );
+    super::votes::run_recovery(&mut harness, &[(2, &Record::ABSENT), (3, &Record::ABSENT)]);
     assert_eq!(harness.core.unfinished_operations(), 0);
 }
 

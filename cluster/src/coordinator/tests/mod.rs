@@ -14,7 +14,6 @@ mod priority;
 mod reads;
 mod receipts;
 mod recovery;
-mod resolve;
 mod rmw;
 mod rpc;
 mod scans;
@@ -24,6 +23,7 @@ mod sloppy;
 mod store_states;
 mod transactions;
 mod unresponsive;
+mod votes;
 mod writes;
 
 use std::collections::hash_map::Entry;
@@ -167,6 +167,10 @@ impl Shell for MockShell {
         self.fenced_until >= requested_at
     }
 
+    fn has_recorded_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
+        self.is_fenced_by_failover(key_hash, requested_at)
+    }
+
     fn apply(&mut self, completion: CompletionTag, row: &Row<'_>) {
         self.row_batch.push((completion, Record::from_row(row)));
     }
@@ -254,6 +258,8 @@ struct Harness {
     /// The preference list of `key`.
     replicas: Vec<NodeId>,
     last_tag: u64,
+    /// Whether the test commits the primary's votes itself. Otherwise they are committed after each input.
+    delays_votes: bool,
 }
 
 impl Harness {
@@ -283,7 +289,7 @@ impl Harness {
         // peer as down as soon as the peer disconnects.
         core.env.peers.hint_holders = HintHolders::default();
         core.env.peers.liveness_known_at = Some(MonoMicros(0));
-        Harness { core, shell, now, clock, key, replicas, last_tag: 0 }
+        Harness { core, shell, now, clock, key, replicas, last_tag: 0, delays_votes: false }
     }
 
     /// Returns a new tag. A tag identifies an operation when its outcome is reported.
@@ -310,6 +316,7 @@ impl Harness {
         let tag = self.tag();
         let key = KeyRef::new(0, self.key.as_bytes());
         self.core.read_modify_write(&mut self.shell, self.now, tag, key, rmw, levels);
+        self.commit_votes();
         tag
     }
 
@@ -331,6 +338,7 @@ impl Harness {
         let message =
             Message::Rmw { request, key, deadline, requested_at, former_primary, may_fail_over, levels, rmw };
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
+        self.commit_votes();
     }
 
     /// The unanswered requests to `node`, oldest first, each with its index in `sent`.
@@ -359,6 +367,7 @@ impl Harness {
             | Message::Cas { request, .. }
             | Message::Prepare { request, .. }
             | Message::Paxos { request, .. }
+            | Message::CancelCas { request, .. }
             | Message::CasDecision { request, .. }
             | Message::Flush { request, .. } => *request,
             other => panic!("not a request: {other:?}"),
@@ -366,6 +375,7 @@ impl Harness {
         let message = reply(message, request);
         self.shell.sent[at].is_answered = true;
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
+        self.commit_votes();
     }
 
     /// Answers the oldest unanswered request to `node` as a replica that holds `record` would.
@@ -374,7 +384,9 @@ impl Harness {
         self.reply(node, |message, request| match message {
             Message::Read { .. } => Message::Found { request, record },
             Message::Digest { .. } => Message::DigestReply { request, digest: record.digest() },
-            Message::Apply { .. } | Message::MergeRows { .. } => Message::Applied { request },
+            Message::Apply { .. } | Message::MergeRows { .. } | Message::CancelCas { .. } => {
+                Message::Applied { request }
+            }
             Message::Cas { expected_digest, .. } if *expected_digest == record.digest() => {
                 Message::Applied { request }
             }
@@ -391,6 +403,7 @@ impl Harness {
     /// Commits this node's current batch of rows and transaction log updates to the mock store.
     fn commit_batch(&mut self) {
         self.finish_batch(true);
+        self.commit_votes();
     }
 
     /// Fails the commit of this node's current batch with a storage error.
@@ -398,8 +411,15 @@ impl Harness {
         self.finish_batch(false);
     }
 
-    fn finish_batch(&mut self, succeeds: bool) {
-        let row_batch = std::mem::take(&mut self.shell.row_batch);
+    /// Commits the updates of the transaction log, if an RMW is waiting for one of them.
+    fn commit_votes(&mut self) {
+        let is_vote = |(completion, ..): &(CompletionTag, _, _)| matches!(completion, CompletionTag::Op(_));
+        while !self.delays_votes && self.shell.log_batch.iter().any(is_vote) {
+            self.finish_log_batch(true);
+        }
+    }
+
+    fn finish_log_batch(&mut self, succeeds: bool) {
         for (completion, key, value) in std::mem::take(&mut self.shell.log_batch) {
             match value {
                 Some(value) if succeeds => drop(self.shell.log.insert(key, value)),
@@ -413,6 +433,11 @@ impl Harness {
                 succeeds.then_some(()).ok_or(Reason::Storage),
             );
         }
+    }
+
+    fn finish_batch(&mut self, succeeds: bool) {
+        let row_batch = std::mem::take(&mut self.shell.row_batch);
+        self.finish_log_batch(succeeds);
         for (completion, rows) in row_batch {
             if let Some(record) = self.shell.record.as_mut().filter(|_| succeeds) {
                 *record = record.merge(&rows);
@@ -436,10 +461,12 @@ impl Harness {
         self.now.mono = self.now.mono + Duration::from_millis(ms);
         self.now.wall = UnixMillis(self.now.wall.0 + ms);
         self.core.tick(&mut self.shell, self.now);
+        self.commit_votes();
     }
 
     fn disconnect(&mut self, node: u64) {
         self.core.peer_down(&mut self.shell, self.now, NodeId(node));
+        self.commit_votes();
     }
 
     /// The outcome of the operation `tag`, which must have been reported exactly once.

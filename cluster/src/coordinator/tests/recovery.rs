@@ -34,7 +34,7 @@ fn prepared_harness() -> Harness {
 
 impl Harness {
     /// Restarts the node on the same disk.
-    fn restarted(self) -> Harness {
+    pub(super) fn restarted(self) -> Harness {
         let mut harness = Harness::new();
         harness.core.env.config.transactions =
             Arc::new(TransactionTable::load(self.shell.log.clone()).unwrap());

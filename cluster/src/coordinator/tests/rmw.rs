@@ -131,6 +131,7 @@ fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names()
             completion,
             Some(Record::from_row(&row)),
         );
+        harness.commit_votes();
         let requests = harness.pending_requests(2);
         let [(_, Message::Cas { row, .. })] = &requests[..] else { panic!("{requests:?}") };
         assert_eq!(row.key.projection, projection, "the other replica must compare the same elements");
@@ -191,6 +192,7 @@ fn a_lock_is_released_if_it_is_granted_to_an_rmw_that_has_already_timed_out() {
     assert_eq!(harness.outcome(second), timeout(2, 0));
     let (op, hash) = harness.shell.granted_locks.remove(0);
     harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
+    harness.commit_votes();
     assert!(harness.shell.locks.is_empty());
 }
 

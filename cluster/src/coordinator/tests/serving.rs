@@ -1,7 +1,7 @@
 //! Tests of how a node, in its role as a replica, serves the requests that coordinators on other nodes send
 //! to it.
 
-use super::{Harness, LINK, WALL_CLOCK, value};
+use super::{Harness, LINK, REQUESTED_AT, WALL_CLOCK, value};
 use crate::coordinator::scan::PREFIX_END;
 use crate::level::Consistency;
 use crate::message::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange};
@@ -237,6 +237,43 @@ fn competing_primaries_do_not_deadlock() {
 fn a_repeated_cas_waits_for_the_lock_even_if_the_lock_holder_is_first_in_the_preference_list() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
     harness.receive_forwarded_rmw(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
-    receive_cas(&mut harness, &Record::ABSENT, CasMode::Repeat);
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Repeat { ballot: REQUESTED_AT });
     assert_eq!(harness.responses(), []);
+}
+
+fn receive_cancellation(harness: &mut Harness, ballot: Hlc) {
+    let key_name = harness.key.clone();
+    receive(
+        harness,
+        Message::CancelCas { request: REQUEST, ballot, key: KeyRef::new(0, key_name.as_bytes()) },
+    );
+}
+
+#[test]
+fn a_cancellation_rejects_earlier_proposals_but_not_later_ones() {
+    let (mut harness, ballot) = (Harness::new(), Hlc(REQUESTED_AT.0 + 10));
+    receive_cancellation(&mut harness, ballot);
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Store);
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Repeat { ballot: Hlc(ballot.0 - 1) });
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Repeat { ballot: Hlc(ballot.0 + 1) });
+    harness.commit_batch();
+    let conflict = Message::Conflict { request: REQUEST };
+    assert_eq!(harness.responses(), [APPLIED, conflict.clone(), conflict, APPLIED]);
+}
+
+#[test]
+fn a_cancellation_fails_while_an_accepted_row_is_not_committed() {
+    let mut harness = Harness::new();
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Store);
+    receive_cancellation(&mut harness, Hlc(REQUESTED_AT.0 + 10));
+    assert_eq!(harness.responses(), [Message::Conflict { request: REQUEST }]);
+}
+
+#[test]
+fn a_repeated_cas_is_not_stored_below_a_newer_row_even_if_the_digest_matches() {
+    let (mut harness, record) = (Harness::new(), value(REQUESTED_AT.0 + 1, b"newer"));
+    harness.shell.record = Some(record.clone());
+    receive_cas(&mut harness, &record, CasMode::Repeat { ballot: Hlc(REQUESTED_AT.0 + 2) });
+    assert_eq!(harness.responses(), [Message::Superseded { request: REQUEST, by_rmw: true }]);
+    assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }

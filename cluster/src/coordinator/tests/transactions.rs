@@ -117,6 +117,7 @@ impl Harness {
     pub(super) fn deliver_granted_locks(&mut self) {
         while let Some((op, hash)) = self.shell.granted_locks.pop() {
             self.core.on_locked(&mut self.shell, self.now, op, hash);
+            self.commit_votes();
         }
     }
 

@@ -233,6 +233,7 @@ fn receive_increment_at(harness: &mut Harness, request: u64, deadline: UnixMilli
         rmw,
     };
     harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
+    harness.commit_votes();
 }
 
 #[test]
@@ -259,6 +260,7 @@ fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
         harness.commit_batch();
         let (op, hash) = harness.shell.granted_locks.remove(0);
         harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
+        harness.commit_votes();
         let has_started = !harness.shell.row_batch.is_empty();
         assert_eq!(has_started, pause_ms < 1_000);
     }
@@ -284,6 +286,7 @@ fn an_rmw_is_not_proposed_if_the_primary_was_paused_past_the_deadline_during_its
         receive_increment_and_pause(&mut harness, pause_ms);
         let completion = harness.shell.disk_reads.remove(0);
         harness.core.on_local_record(&mut harness.shell, harness.now, completion, Some(Record::ABSENT));
+        harness.commit_votes();
         assert_eq!(has_proposed(&harness), pause_ms < 1_000);
     }
 }
@@ -326,4 +329,15 @@ fn a_long_gap_between_two_stall_checks_does_not_count_toward_the_duration_of_a_s
     assert!(harness.is_live(2));
     harness.run_for(STALL_TIMEOUT);
     assert!(!harness.is_live(2));
+}
+
+#[test]
+fn a_conflicting_rmw_is_retried_if_only_the_primarys_link_to_its_forwarder_has_stalled() {
+    let mut harness = Harness::new();
+    harness.stall_links([2]);
+    harness.run_for(2 * STALL_TIMEOUT);
+    assert!(!harness.is_live(2));
+    harness.receive_forwarded_rmw(2, APPEND, (QUORUM, QUORUM));
+    harness.reply(3, |_, request| Message::Conflict { request });
+    assert_eq!((harness.responses(), harness.pending_requests(3).len()), (vec![], 1));
 }

@@ -12,36 +12,28 @@
 //!         a chunk of the encoded intent                from index 1 on
 //! ```
 //!
-//! Every chunk has [`CHUNK_BYTES`] bytes, except that the last chunk is always shorter and may be empty. The
+//! Every chunk has [`LOG_CHUNK_BYTES`] bytes, except that the last chunk is always shorter and may be empty. The
 //! chunks of one intent may be written in separate batches, so a crash can leave some of them missing. A node
 //! acknowledges an intent only after all chunks are on disk, so it can safely ignore an incomplete intent
 //! when it restarts.
+//!
+//! The log also holds the [votes](crate::coordinator::cas_vote) of compare-and-sets, at higher indexes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use gyre_storage::{Hlc, StorageError, Store, Version};
 
 use super::key_locks::KeyLocks;
 use super::table::{Entry, HeldIntent, RecoveryState, TransactionTable};
-use crate::coordinator::shell::LogKey;
+use crate::coordinator::cas_vote::{self, InDoubtVote, VoteId};
+use crate::coordinator::shell::{LOG_CHUNK_BYTES, LogKey, log_key};
 use crate::transaction::paxos::{Decision, TransactionRecord};
 use crate::transaction::{Intent, TransactionId, TransactionMembers};
 use crate::wire::{Malformed, Reader};
 
-/// The maximum size of a chunk. Intents are split into chunks so that no single write to the log blocks the
-/// store's other writers for long.
-const CHUNK_BYTES: usize = 1 << 20;
-
-fn key(id: TransactionId, index: u32) -> LogKey {
-    let mut key = [0; 20];
-    let (id_bytes, index_bytes) = key.split_at_mut(16);
-    id_bytes.copy_from_slice(&(u128::from(id.0.hlc.0) << 64 | u128::from(id.0.node)).to_be_bytes());
-    index_bytes.copy_from_slice(&index.to_be_bytes());
-    key
-}
-
 pub(super) fn record_key(id: TransactionId) -> LogKey {
-    key(id, 0)
+    log_key(id.0, 0)
 }
 
 pub(super) fn record_value(record: &TransactionRecord, members: &TransactionMembers) -> Vec<u8> {
@@ -53,12 +45,12 @@ pub(super) fn record_value(record: &TransactionRecord, members: &TransactionMemb
 
 /// The keys of the first `count` chunks of an intent.
 pub(super) fn chunk_keys(id: TransactionId, count: u32) -> impl Iterator<Item = LogKey> {
-    (1..=count).map(move |index| key(id, index))
+    (1..=count).map(move |index| log_key(id.0, index))
 }
 
 /// The log entries of an encoded intent.
 pub(super) fn chunks(id: TransactionId, intent: &[u8]) -> impl Iterator<Item = (LogKey, &[u8])> {
-    let full_chunks = intent.chunks_exact(CHUNK_BYTES);
+    let full_chunks = intent.chunks_exact(LOG_CHUNK_BYTES);
     let last_chunk = full_chunks.remainder();
     chunk_keys(id, u32::MAX).zip(full_chunks.chain([last_chunk]))
 }
@@ -86,16 +78,22 @@ impl TransactionTable {
     /// [`Malformed`] if `log` has a malformed entry.
     pub fn load(log: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<TransactionTable, Malformed> {
         let mut transactions = BTreeMap::<TransactionId, LoggedTransaction>::new();
+        let mut votes = BTreeMap::<Version, BTreeMap<u32, Vec<u8>>>::new();
         for (key, value) in log {
             let mut key = Reader::new(&key);
             let (hlc, node) = (Hlc(u64::from_be_bytes(key.array()?)), u64::from_be_bytes(key.array()?));
+            let index = u32::from_be_bytes(key.array()?);
+            if index >= cas_vote::FIRST_INDEX {
+                votes.entry(Version { hlc, node }).or_default().insert(index, value);
+                continue;
+            }
             let transaction = transactions.entry(TransactionId(Version { hlc, node })).or_default();
-            transaction.last_index = u32::from_be_bytes(key.array()?);
+            transaction.last_index = index;
             if transaction.last_index == 0 {
                 transaction.record = Some(value);
             } else {
                 (transaction.chunk_count, transaction.has_last_chunk) =
-                    (transaction.chunk_count + 1, value.len() < CHUNK_BYTES);
+                    (transaction.chunk_count + 1, value.len() < LOG_CHUNK_BYTES);
                 transaction.intent.extend(value);
             }
         }
@@ -103,7 +101,28 @@ impl TransactionTable {
         for (id, transaction) in transactions {
             table.insert(&mut table.lock(), id, transaction.into_entry()?);
         }
+        for (version, chunks) in votes.into_iter().rev() {
+            table.load_vote(version, chunks)?;
+        }
         Ok(table)
+    }
+
+    /// Adds the vote for the row with `version`, given its `chunks` by index. Newer votes must be added first.
+    ///
+    /// Votes are deleted lazily, so a key may have several. Only its newest vote can be in doubt.
+    fn load_vote(&self, version: Version, chunks: BTreeMap<u32, Vec<u8>>) -> Result<(), Malformed> {
+        let id = VoteId { version, chunk_count: u32::try_from(chunks.len()).map_err(|_| Malformed)? };
+        let keys = Vec::from_iter(chunks.keys().map(|&index| log_key(version, index)));
+        let vote = if id.log_keys().eq(keys.iter().copied()) {
+            InDoubtVote::decode(id, &Vec::from_iter(chunks.into_values()).concat())?
+        } else {
+            None
+        };
+        match vote.filter(|vote| !self.lock().votes.contains_key(&vote.key.key().hash64())) {
+            Some(vote) => self.insert_vote(Arc::new(vote)),
+            None => self.lock().obsolete_vote_keys.extend(keys),
+        }
+        Ok(())
     }
 
     /// Empties the transaction log of `store`. This is for a node that leaves its cluster permanently, and
@@ -128,17 +147,18 @@ impl TransactionTable {
         store.commit(&mut batch).map(drop)
     }
 
-    /// The timestamp of the oldest row in any intent in the log of `store`. Tombstone GC must keep the
-    /// tombstones that are newer than this timestamp, because otherwise applying the intent could bring back
+    /// The timestamp of the oldest row in any intent or vote in the log of `store`. Tombstone GC must keep
+    /// the tombstones that are newer than this timestamp, because otherwise applying the row could bring back
     /// a deleted value.
     ///
-    /// Returns the maximum timestamp if there is no intent, and [`Hlc::ZERO`] if the log is malformed.
+    /// Returns the maximum timestamp if there is no such row, and [`Hlc::ZERO`] if the log is malformed.
     pub(crate) fn oldest_logged_timestamp(store: &Store) -> Result<Hlc, StorageError> {
         let Ok(table) = TransactionTable::load(store.transaction_log()?) else { return Ok(Hlc::ZERO) };
         let state = table.lock();
         let parts = state.entries.values().flat_map(|entry| &entry.intent).flat_map(|intent| &intent.parts);
         let rows = parts.flat_map(|part| part.rows.rows(part.key()));
-        Ok(rows.map(|row| row.version.hlc).fold(Hlc(u64::MAX), Hlc::min))
+        let votes = state.votes.values().map(|entry| entry.vote.id.version.hlc);
+        Ok(rows.map(|row| row.version.hlc).chain(votes).fold(Hlc(u64::MAX), Hlc::min))
     }
 }
 

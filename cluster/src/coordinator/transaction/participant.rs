@@ -367,17 +367,21 @@ impl CoordinatorState {
         self.release_intent(shell, &mut state, id);
     }
 
-    pub(super) fn delete_obsolete_log_entries(&mut self, shell: &mut dyn Shell) {
+    pub(in crate::coordinator) fn delete_obsolete_log_entries(&mut self, shell: &mut dyn Shell) {
         self.transaction_state
             .obsolete_log_keys
             .drain(..)
             .for_each(|key| shell.set_log_entry(CompletionTag::LogDeletion(key), &key, None));
     }
 
-    /// Schedules another attempt to delete the log entry `key`, after the deletion has failed because the
-    /// disk is full. An intent that remained in the log would block tombstone GC.
-    pub(in crate::coordinator) fn retry_deletion(&mut self, now: MonoMicros, key: LogKey) {
-        self.transaction_state.obsolete_log_keys.push(key);
+    /// Deletes the log entries with `keys` together with the next write to the log, or at the next check of the
+    /// table.
+    pub(in crate::coordinator) fn delete_log_entries_soon(
+        &mut self,
+        now: MonoMicros,
+        keys: impl IntoIterator<Item = LogKey>,
+    ) {
+        self.transaction_state.obsolete_log_keys.extend(keys);
         self.schedule_recovery_check(now);
     }
 }

@@ -219,13 +219,15 @@ impl Coordinator {
                     RecoveryState { recover_at: now.mono, ..self.env.new_recovery_state(now.mono, 0) };
             }
         }
-        self.env.schedule_recovery_check(now.mono);
+        let obsolete_keys = std::mem::take(&mut self.env.config.transactions.lock().obsolete_vote_keys);
+        self.env.delete_log_entries_soon(now.mono, obsolete_keys);
     }
 
     /// Resumes blocked reads, and starts the recovery attempts that are due.
     pub(in crate::coordinator) fn tick_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
         if self.env.transaction_state.check_table_at.take_if(|at| *at <= now.mono).is_some() {
             self.check_transactions(shell, now);
+            self.recover_votes(shell, now);
         }
         if self.env.transaction_state.retry_reads_at <= now.mono {
             self.resume_reads(shell, now);
@@ -243,7 +245,7 @@ impl Coordinator {
             }
         }
         let has_claims = self.env.config.transactions.expire_claims(&mut state, now.mono);
-        let is_empty = state.entries.is_empty() && !has_claims;
+        let is_empty = state.entries.is_empty() && state.votes.is_empty() && !has_claims;
         drop(state);
         incomplete_ids.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));
         self.env.delete_obsolete_log_entries(shell);

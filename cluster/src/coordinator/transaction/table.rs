@@ -6,13 +6,13 @@
 //! The locks are released once the transaction is [in doubt](RecoveryState::in_doubt_at), and do not survive
 //! a restart. A key stays in the index until the intent is applied or discarded.
 //!
-//! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
-//! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
+//! The table also lists the in-doubt [votes](crate::coordinator::cas_vote) of compare-and-sets. While a key has
+//! such a vote, this node accepts no other compare-and-set or transaction on it.
 //!
 //! Finally, the table lists the [priority claims](crate::coordinator::priority). After a conflict, an
 //! operation claims its keys so that younger operations yield to it, which prevents starvation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -22,6 +22,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::key_locks::KeyLocks;
 use super::participant::PendingWrite;
+use crate::coordinator::cas_vote::{InDoubtVote, VoteEntry};
+use crate::coordinator::shell::LogKey;
 use crate::level::QuorumMode;
 use crate::message::Reason;
 use crate::node::NodeId;
@@ -37,7 +39,7 @@ const BUCKET_COUNT: usize = 4_096;
 #[derive(Debug)]
 pub struct TransactionTable {
     state: Mutex<TableState>,
-    /// For each bucket, the number of blocked, reserved or claimed keys that hash to it. If the count in
+    /// For each bucket, the number of intents, votes and claims on its keys. If the count in
     /// a key's bucket is zero, as it usually is, an operation on that key need not lock `state`.
     blocked_key_counts: Box<[AtomicU32]>,
 }
@@ -49,8 +51,10 @@ pub(super) struct TableState {
     /// whose intent blocks that key. An intent always blocks writes of the key. The item's last field is
     /// `true` if the intent blocks reads too.
     blocked_keys: HashTable<(u64, TransactionId, bool)>,
-    /// The hashes of the reserved keys.
-    reserved_keys: BTreeSet<u64>,
+    /// The in-doubt votes, by the hash of their key.
+    pub(super) votes: BTreeMap<u64, VoteEntry>,
+    /// The log entries of incomplete or outdated votes that were found at startup, until a worker deletes them.
+    pub(super) obsolete_vote_keys: Vec<LogKey>,
     /// The priority claims, indexed by the *rank* (the original timestamp) of the claiming operation.
     claims: BTreeMap<Version, Claim>,
     /// The index of `claims`: the expiry time for each combination of a key's hash and a rank.
@@ -155,14 +159,15 @@ impl Default for TransactionTable {
 }
 
 impl TransactionTable {
-    /// How many transactions this node has not finished.
-    pub fn len(&self) -> usize {
-        self.lock().entries.len()
-    }
-
-    /// Whether all transactions are finished.
+    /// Whether all transactions are finished and no vote is in doubt.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// How many transactions and in-doubt votes this node has not finished.
+    pub fn len(&self) -> usize {
+        let state = self.lock();
+        state.entries.len() + state.votes.len()
     }
 
     /// Whether the table holds the intent of a transaction that began before the ring epoch `epoch`.
@@ -210,18 +215,30 @@ impl TransactionTable {
         Some(intent)
     }
 
-    /// Makes writers of the keys that hash to `key_hash` fail with [`Reason::Busy`], until
-    /// [`Self::release_reservation`] is called. The caller must hold the lock for `key_hash`, and
-    /// [`Self::conflict`] must have returned `None` since the caller acquired that lock.
-    pub(crate) fn reserve(&self, key_hash: u64) {
-        assert!(self.lock().reserved_keys.insert(key_hash), "a key has at most one reservation");
+    /// Adds an in-doubt `vote`, which blocks its key until [`Self::remove_vote`] is called.
+    pub(in crate::coordinator) fn insert_vote(&self, vote: Arc<InDoubtVote>) {
+        let key_hash = vote.key.key().hash64();
         self.bucket(key_hash).fetch_add(1, Ordering::SeqCst);
+        let replaced = self.lock().votes.insert(key_hash, VoteEntry::new(vote));
+        assert!(replaced.is_none(), "a key has at most one in-doubt vote");
     }
 
-    /// Ends the [reservation](Self::reserve) of `key_hash`.
-    pub(crate) fn release_reservation(&self, key_hash: u64) {
-        assert!(self.lock().reserved_keys.remove(&key_hash), "only a reserved key may be released");
+    pub(in crate::coordinator) fn remove_vote(&self, key_hash: u64) {
+        assert!(self.lock().votes.remove(&key_hash).is_some(), "a vote is recovered only once");
         self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
+    }
+
+    pub(in crate::coordinator) fn update_vote(&self, key_hash: u64, update: impl FnOnce(&mut VoteEntry)) {
+        update(self.lock().votes.get_mut(&key_hash).expect("the key has an in-doubt vote"));
+    }
+
+    pub(in crate::coordinator) fn for_each_vote(&self, update: impl FnMut(&mut VoteEntry)) {
+        self.lock().votes.values_mut().for_each(update);
+    }
+
+    /// Like [`Self::conflict`], but considers only in-doubt votes.
+    pub(crate) fn vote_conflict(&self, key_hash: u64, now: MonoMicros) -> Option<Reason> {
+        self.may_block(key_hash).then(|| self.lock().vote_conflict(key_hash, now))?
     }
 
     /// Replaces the priority claim of the operation with `rank` by a claim on `key_hashes`. An empty list
@@ -280,13 +297,13 @@ impl TransactionTable {
         older_claims.any(|((_, other), expires_at)| now < *expires_at && is_alive(NodeId(other.node)))
     }
 
-    /// Whether an intent, a reservation or a claim may block keys that hash to `key_hash`. This check does
+    /// Whether an intent, a vote or a claim may block keys that hash to `key_hash`. This check does
     /// not lock the mutex.
     pub(super) fn may_block(&self, key_hash: u64) -> bool {
         self.bucket(key_hash).load(Ordering::SeqCst) > 0
     }
 
-    /// Checks whether an intent or a reservation blocks the keys that hash to `key_hash`. If so, this node
+    /// Checks whether an intent or a vote blocks the keys that hash to `key_hash`. If so, this node
     /// must neither validate such a key for a transaction nor accept a compare-and-set on it, and the result
     /// is the reason to report: [`Reason::Busy`] or [`Reason::BlockedByIntent`].
     pub(crate) fn conflict(
@@ -307,7 +324,7 @@ impl TransactionTable {
             .map(|entry| entry.recovery.in_doubt_at);
         let intent_conflict =
             in_doubt_at.min().map(|at| if at <= now { Reason::BlockedByIntent } else { Reason::Busy });
-        intent_conflict.or((is_write && state.reserved_keys.contains(&key_hash)).then_some(Reason::Busy))
+        intent_conflict.or_else(|| state.vote_conflict(key_hash, now))
     }
 
     #[expect(clippy::indexing_slicing, reason = "the index is taken modulo the length")]
@@ -317,6 +334,11 @@ impl TransactionTable {
 }
 
 impl TableState {
+    fn vote_conflict(&self, key_hash: u64, now: MonoMicros) -> Option<Reason> {
+        let is_overdue = self.votes.get(&key_hash)?.overdue_at.is_some_and(|at| at <= now);
+        Some(if is_overdue { Reason::BlockedByIntent } else { Reason::Busy })
+    }
+
     /// The entries whose intents block an access to keys that hash to `key_hash`. The access is a write if
     /// `is_write` is set, and otherwise a read.
     pub(super) fn blocking_entries(&self, key_hash: u64, is_write: bool) -> impl Iterator<Item = &Entry> {

@@ -8,6 +8,7 @@
 pub(crate) mod chunks;
 pub(crate) mod convergence;
 mod elements;
+pub(crate) mod forks;
 pub(crate) mod handoff;
 pub(crate) mod journal;
 mod key;

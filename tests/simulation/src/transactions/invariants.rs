@@ -11,6 +11,8 @@
 //!   observes a rejected transaction.
 //! - **Atomic visibility**: once a plain read has returned a transfer in one ledger, every later
 //!   operation observes it in both.
+//! - **Job order**: the jobs pass through the lists in the order of their pushes. A push with an unknown outcome
+//!   never appears before a job that a read has returned without it.
 //! - **Uniqueness**: no sequence number is issued twice, by `INCR` or by a transaction. No increment is lost,
 //!   and the sequence never decreases.
 //! - **Serializability**: if a transaction reads and then writes a *register* (here, a string key that all
@@ -79,6 +81,11 @@ pub(crate) struct TransactionChecker {
     job_count: usize,
     /// One pair for each move of a job: the job's ID, and the index of the list that it was taken from.
     moved_jobs: BTreeSet<(u64, usize)>,
+    /// The longest sequence of jobs that a read has returned, from the oldest to the newest.
+    job_order: Vec<u64>,
+    /// Whether a compare-and-set may need two phases. Its votes are then not durable, so a plain command with
+    /// an unknown outcome may take effect out of order (`docs/consistency.md`).
+    has_two_phase_cas: bool,
     /// For each operation that returned a sequence value: when it ended, the value, and whether it issued the
     /// value by an increment (`true`) or only read it (`false`).
     sequence_values: Vec<(Micros, i64, bool)>,
@@ -97,6 +104,10 @@ struct RegisterHistory {
 type Verdict = Result<(), String>;
 
 impl TransactionChecker {
+    pub(super) fn new(has_two_phase_cas: bool) -> TransactionChecker {
+        TransactionChecker { has_two_phase_cas, ..TransactionChecker::default() }
+    }
+
     pub(super) fn job_count(&self) -> usize {
         self.job_count
     }
@@ -221,14 +232,14 @@ impl TransactionChecker {
             (min..=max).contains(&(number as usize)),
             "the sequence is {number}, but between {min} and {max} increments have taken effect"
         );
-        // If the outcome of an `INCR` is unknown, a read may observe that increment although a later command
-        // does not (`docs/consistency.md`). In that case, compare `number` only with the values that
-        // increments issued, and ignore the values that reads returned.
+        // If the outcome of a two-phase `INCR` is unknown, a read may observe that increment although a later
+        // command does not. In that case, compare `number` only with the values that increments issued, and
+        // ignore the values that reads returned.
         let is_outcome_unknown = |entry: &HistoryEntry| {
             entry.program == Program::IncrementSequence
                 && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)))
         };
-        let has_unknown_outcome = increments.into_iter().any(is_outcome_unknown);
+        let has_unknown_outcome = self.has_two_phase_cas && increments.into_iter().any(is_outcome_unknown);
         let earlier_values = self
             .sequence_values
             .iter()
@@ -258,11 +269,29 @@ impl TransactionChecker {
 
     /// Checks the accounts and job lists that a transaction read (`observed`). They must show the state at a
     /// single instant within `period`, which is a pair of a start time and an end time.
-    pub(super) fn check_snapshot(&self, observed: &Observations, period: (Micros, Micros)) -> Verdict {
+    pub(super) fn check_snapshot(&mut self, observed: &Observations, period: (Micros, Micros)) -> Verdict {
         if !observed.accounts.is_empty() {
             self.check_accounts(observed, period)?;
         }
-        if observed.lists.is_empty() { Ok(()) } else { self.check_jobs(observed, period.0) }
+        if observed.lists.is_empty() {
+            return Ok(());
+        }
+        self.check_jobs(observed, period.0)?;
+        if self.has_two_phase_cas { Ok(()) } else { self.check_job_order(observed) }
+    }
+
+    /// Checks that of any two reads of the lists, one has returned a prefix of the other's jobs.
+    fn check_job_order(&mut self, observed: &Observations) -> Verdict {
+        let jobs = Vec::from_iter(observed.lists.iter().rev().flatten().copied());
+        ensure!(
+            jobs.starts_with(&self.job_order) || self.job_order.starts_with(&jobs),
+            "the order of the jobs has changed from {:?} to {jobs:?}",
+            self.job_order
+        );
+        if jobs.len() > self.job_order.len() {
+            self.job_order = jobs;
+        }
+        Ok(())
     }
 
     fn check_accounts(&self, observed: &Observations, (start, now): (Micros, Micros)) -> Verdict {
