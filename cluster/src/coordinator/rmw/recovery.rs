@@ -227,7 +227,14 @@ impl CasRecoveryOp {
             (Phase::Canceling, false) => self.read_local(cx),
             (Phase::Proposing, true) => {
                 self.enter(Phase::StoringLocally);
-                cx.shell.apply(CompletionTag::Op(cx.op.request(self.round)), &self.proposal(cx.key).row);
+                let row = self.proposal(cx.key).row;
+                cx.shell.apply(CompletionTag::Op(cx.op.request(self.round)), &row);
+                let others = (0..self.replicas.len()).filter(|&other| other != index);
+                for replica in others.map(|other| self.replicas.owner(other)) {
+                    if !cx.is_self(replica) {
+                        cx.shell.store_hint(replica, cx.key, row.version);
+                    }
+                }
                 Action::Wait
             }
             _ if self.awaited_mask != 0 => Action::Wait,

@@ -170,6 +170,7 @@ fn a_vote_outlasts_its_command_and_a_network_partition() {
     assert!(harness.shell.sent.is_empty(), "the last replica may be about to reconnect");
     assert_eq!(write_conflict(&harness), Some(Reason::Busy));
     run_recovery(&mut harness, &[(2, &Record::ABSENT)]);
+    assert_eq!(harness.shell.hints, [(NodeId(3), row.newest_version())]);
     assert_eq!(harness.shell.record, Some(row));
 }
 
