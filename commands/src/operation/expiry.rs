@@ -66,7 +66,7 @@ pub(super) fn persist(live_value: Option<LiveValue<'_>>, now: UnixMillis) -> Rmw
     }
 }
 
-/// GETEX. Writes nothing if the expiry stays the same.
+/// GETEX. As in Redis, setting an expiry counts as a write even if the key already has that expiry.
 pub(super) fn getex(live_value: Option<LiveValue<'_>>, now: UnixMillis, expiry: ExpiryChange) -> RmwEffect {
     let Some(live_value) = live_value else { return RmwEffect::reply_only(RmwReply::Nil) };
     let reply = RmwReply::Bytes(live_value.value.to_vec());
@@ -75,7 +75,8 @@ pub(super) fn getex(live_value: Option<LiveValue<'_>>, now: UnixMillis, expiry: 
         ExpiryChange::Clear => None,
         ExpiryChange::At(at) => Some(at),
     };
-    let row = (new_expiry != live_value.expiry).then(|| row_with_expiry(live_value, new_expiry, now));
+    let is_write = matches!(expiry, ExpiryChange::At(_)) || new_expiry != live_value.expiry;
+    let row = is_write.then(|| row_with_expiry(live_value, new_expiry, now));
     RmwEffect { row, reply, sibling_count_alert: None }
 }
 

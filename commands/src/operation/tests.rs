@@ -153,9 +153,9 @@ fn getex_changes_only_the_expiry() {
         live(b"v", None)
     );
     assert_eq!(visible(&record_after(getex(ExpiryChange::At(NOW)), &string(b"v", None)).0), None);
-    for unchanged in [getex(ExpiryChange::Keep), getex(ExpiryChange::At(SOON))] {
-        assert_eq!(run(unchanged, &string(b"v", Some(SOON))).row, None);
-    }
+    assert_eq!(run(getex(ExpiryChange::Keep), &string(b"v", Some(SOON))).row, None);
+    assert_eq!(run(getex(ExpiryChange::Clear), &string(b"v", None)).row, None);
+    assert!(run(getex(ExpiryChange::At(SOON)), &string(b"v", Some(SOON))).row.is_some(), "WATCH must notice");
     assert_eq!(run(getex(ExpiryChange::Clear), &Record::ABSENT).reply, RmwReply::Nil);
 }
 
