@@ -386,6 +386,7 @@ mod tests {
         assert!(outboxes.send(
             PEER.node,
             &Message::Digest {
+                scope: gyre_cluster::message::DigestScope::Contents,
                 request: RequestId(2),
                 level: Consistency::One.into(),
                 key: KeyRef::new(0, b"k")

@@ -229,7 +229,7 @@ pub fn full_record_request_link(completion: CompletionTag) -> Option<LinkId> {
 pub fn needs_only_versions(completion: CompletionTag) -> bool {
     match completion {
         CompletionTag::Versions(_) => true,
-        CompletionTag::Peer { reply_kind, .. } => reply_kind == PeerReplyKind::DigestReply,
+        CompletionTag::Peer { reply_kind, .. } => matches!(reply_kind, PeerReplyKind::DigestReply(_)),
         CompletionTag::Op(_)
         | CompletionTag::CasAccepted { .. }
         | CompletionTag::Transaction(_)

@@ -394,6 +394,16 @@ impl Record {
         self.digest_with(Elements::digest_without_groups)
     }
 
+    /// Like [`Record::digest`], but also covers the version of the newest element row, even if that row is a
+    /// tombstone. It thus differs between a replica that has added and removed an element, and one that has
+    /// missed both writes.
+    pub fn digest_with_deletions(&self) -> u64 {
+        self.digest_with(|elements| match elements.digest() {
+            0 => 0,
+            digest => mix(digest, elements.newest_version().hlc.0),
+        })
+    }
+
     fn digest_with(&self, digest_elements: impl FnOnce(&Elements) -> u64) -> u64 {
         let base = self.base();
         let digest = self

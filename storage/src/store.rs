@@ -41,6 +41,7 @@ use crate::version::{Hlc, UnixMillis, Version};
 mod checkpoint;
 mod commit;
 mod count;
+mod failover;
 mod format;
 mod hints;
 mod large;
@@ -88,6 +89,7 @@ pub struct Store {
     /// The highest timestamp of any row. After a restart, it starts at `clock_ceiling`, which may be higher.
     newest: AtomicU64,
     timestamp_bounds: TimestampBounds,
+    failover_ceiling: failover::FailoverCeiling,
     changes: ChangeLog,
     expiry_log: ExpiryLog,
     /// Rows of this node's own counter and sibling cells that a full disk rejected. They are written later.
@@ -153,12 +155,8 @@ impl Store {
         if let Some(bytes) = engine.get(Family::Meta, META_FLUSH_VERSIONS.as_bytes())? {
             flush_versions.install(flush_version::decode(&bytes)?);
         }
-        let clock_ceiling = match engine.get(Family::Meta, META_CLOCK_CEILING.as_bytes())? {
-            Some(bytes) => Hlc(u64::from_be_bytes(
-                bytes.try_into().map_err(|_| StorageError::corrupt("malformed clock ceiling"))?,
-            )),
-            None => Hlc::ZERO,
-        };
+        let clock_ceiling = metadata::read_timestamp(engine.as_ref(), META_CLOCK_CEILING)?;
+        let failover_ceiling = failover::FailoverCeiling::open(engine.as_ref())?;
         let version_bound = if clock_ceiling == Hlc::ZERO {
             Version::ZERO
         } else {
@@ -188,6 +186,7 @@ impl Store {
             keys_in_filter: AtomicUsize::default(),
             newest: AtomicU64::new(clock_ceiling.0),
             timestamp_bounds: TimestampBounds::new(clock_ceiling),
+            failover_ceiling,
             changes: ChangeLog::default(),
             expiry_log: ExpiryLog::disabled(),
             rejected_rows: Mutex::default(),
@@ -251,23 +250,6 @@ impl Store {
     /// just committed. Such an RMW may have read the key before that row was visible.
     pub fn may_have_newer_rmw(&self, hash: u64, hlc: Hlc) -> bool {
         self.timestamp_bounds.latest_rmw(hash) >= hlc
-    }
-
-    /// Records a primary failover for the key with `hash`: a new primary has taken over the RMWs that were
-    /// requested up to `requested_at`.
-    pub fn record_failover(&self, hash: u64, requested_at: Hlc) {
-        self.timestamp_bounds.record_failover(hash, requested_at);
-    }
-
-    /// Whether another node may have [taken over](Store::record_failover) an RMW requested at `requested_at`.
-    /// After a restart, this is true for every request that was made before the restart.
-    pub fn may_have_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
-        self.timestamp_bounds.failed_over_until(hash) >= requested_at
-    }
-
-    /// Like [`Store::may_have_failed_over`], but considers only the failovers since the store was opened.
-    pub fn has_recorded_failover(&self, hash: u64, requested_at: Hlc) -> bool {
-        self.timestamp_bounds.latest_recorded_failover(hash) >= requested_at
     }
 
     /// Prefetches the cache entries of up to [`PREFETCH_KEYS_MAX`] keys that are about to be read, so that

@@ -215,8 +215,8 @@ impl CasCondition {
     fn check(&mut self, cx: &mut Context<'_>, link: LinkId) -> Comparison {
         let (key_hash, requested_at) = (cx.key.hash64(), self.requested_at);
         let (ballot, is_fenced) = match self.mode {
-            // A restart fences all earlier requests. That must not prevent their recovery, which cannot apply
-            // an RMW twice because it never computes a new row for it.
+            // A restart fences all earlier requests. That must not prevent the recovery of those that have
+            // not failed over.
             CasMode::Repeat { ballot } => (ballot, cx.shell.has_recorded_failover(key_hash, requested_at)),
             _ => (self.version.hlc, cx.shell.is_fenced_by_failover(key_hash, requested_at)),
         };

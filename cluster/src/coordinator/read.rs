@@ -20,6 +20,7 @@
 //! read-modify-write.
 
 mod digest_retry;
+mod fenced;
 mod recheck;
 mod repair;
 
@@ -177,6 +178,8 @@ pub(crate) struct ReadRound {
     /// The bit mask of the replicas that were contacted after the initial requests, because other replicas
     /// were slow or had failed.
     contacted_late: u8,
+    /// For a [read after a failover](fenced), the bit mask of the replicas that may have missed the fence.
+    unfenced_mask: Option<u8>,
     digest_retries: DigestRetries,
     /// Whether [digest retries](digest_retry) have failed, so that the records must be fetched.
     pub(crate) has_found_divergence: bool,
@@ -221,6 +224,7 @@ impl ReadRound {
             mode,
             started_at: cx.now.mono,
             contacted_late: 0,
+            unfenced_mask: None,
             digest_retries: DigestRetries::default(),
             has_found_divergence: false,
             can_narrow: false,
@@ -293,8 +297,9 @@ impl ReadRound {
         if !has_record_source || cx.is_self(node) || matches!(self.phase, ReadPhase::FetchRecords) {
             self.request_record(cx, index);
         } else {
-            let request = cx.op.request(self.round);
-            let is_sent = cx.send(node, &Message::Digest { request, level: self.level, key: cx.key });
+            let (request, level, scope) = (cx.op.request(self.round), self.level, self.digest_scope());
+            let is_sent =
+                self.send_request(cx, index, &Message::Digest { request, level, scope, key: cx.key });
             self.set_reply(index, if is_sent { ReplicaReply::DigestRequested } else { ReplicaReply::Failed });
         }
         !matches!(self.replies.get(index), Some(ReplicaReply::Failed))
@@ -305,7 +310,7 @@ impl ReadRound {
         let reply = if cx.is_self(node) {
             cx.read_local(self.round, self.mode, self.level)
                 .map_or(ReplicaReply::RecordRequested, ReplicaReply::Record)
-        } else if cx.send(node, &Message::Read { request, level: self.level, key: cx.key }) {
+        } else if self.send_request(cx, index, &Message::Read { request, level: self.level, key: cx.key }) {
             ReplicaReply::RecordRequested
         } else {
             ReplicaReply::Failed
@@ -319,6 +324,9 @@ impl ReadRound {
         else {
             return;
         };
+        if let (Some(mask), ResponseBody::PeerLost) = (&mut self.unfenced_mask, &response.body) {
+            *mask |= bit(index);
+        }
         let Some(current_reply) = self.replies.get(index) else { return };
         match (&self.phase, response.body) {
             (ReadPhase::Repair { .. }, ResponseBody::Applied | ResponseBody::Superseded { .. }) => {
@@ -376,7 +384,7 @@ impl ReadRound {
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         let result = self.advance_phases(cx)?;
         cx.env.large_fetches.retain(|fetch| fetch.op != cx.op);
-        Some(result)
+        Some(if self.has_fencing_failed() { Err(self.final_failure()) } else { result })
     }
 
     fn advance_phases(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
@@ -443,10 +451,10 @@ impl ReadRound {
     /// The record whose digest a quorum of the replies agrees on, if any.
     fn agreed_record(&self) -> Option<&Record> {
         self.replies.iter().filter_map(ReplicaReply::record).find(|record| {
-            let digest = record.digest();
+            let digest = self.digest_scope().digest(record);
             let has_digest = |reply: &ReplicaReply| match reply {
                 ReplicaReply::Digest(other) => *other == digest,
-                ReplicaReply::Record(other) => other.digest() == digest,
+                ReplicaReply::Record(other) => self.digest_scope().digest(other) == digest,
                 _ => false,
             };
             self.is_quorum_met_by(has_digest)

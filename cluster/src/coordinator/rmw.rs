@@ -195,7 +195,6 @@ impl RmwOp {
                 // primary's row was accepted. The outcome therefore remains unknown.
                 return Action::time_out(self.write_quorum().needed(), 0);
             }
-            self.fence_former_primary(cx);
         }
         if self.acceptors.is_some() || !self.rmw.may_write_own_cell() {
             return self.begin_attempt(cx);
@@ -404,6 +403,9 @@ impl RmwOp {
         read.has_found_divergence = std::mem::take(&mut self.has_found_divergence);
         read.can_narrow = matches!(cx.key.projection, Projection::WholeIfReady)
             && self.group.element_ids(&self.rmw).is_some();
+        if let Some(first_attempt) = self.failover {
+            read.fence_former_primary(cx, first_attempt.requested_at);
+        }
         read.send_initial_requests(cx);
         self.end_cas(cx);
         (self.phase, self.write_round) = (RmwPhase::ReadingQuorum(Box::new(read)), None);

@@ -78,8 +78,14 @@ impl Coordinator {
                 let reply_kind = if is_size_limited { size_limited_reply } else { PeerReplyKind::Found };
                 self.serve_read(shell, now, completion(request, reply_kind), key, level);
             }
-            Message::Digest { request, level, key } => {
-                self.serve_read(shell, now, completion(request, PeerReplyKind::DigestReply), key, level);
+            Message::Digest { request, level, scope, key } => {
+                self.serve_read(
+                    shell,
+                    now,
+                    completion(request, PeerReplyKind::DigestReply(scope)),
+                    key,
+                    level,
+                );
             }
             Message::Failover { key_hash, requested_at } => shell.record_failover(key_hash, requested_at),
             Message::Priority { started_at, sent_at, key_hashes } => {
@@ -159,8 +165,8 @@ pub(super) fn reply_message(
     body: ResponseBody,
 ) -> Message<'static> {
     match (body, reply_kind) {
-        (ResponseBody::Found(record), PeerReplyKind::DigestReply) => {
-            Message::DigestReply { request, digest: record.digest() }
+        (ResponseBody::Found(record), PeerReplyKind::DigestReply(scope)) => {
+            Message::DigestReply { request, digest: scope.digest(&record) }
         }
         (ResponseBody::Found(record), PeerReplyKind::FoundWithinLimit { bytes_max })
             if record.elements().is_some() && record.bytes() > bytes_max =>

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use gyre_storage::{Hlc, KeyRef, Record, Row, Slot, SlotSet, Version};
 
 use super::locks::{LockRequest, LockResult};
-use crate::message::{Message, RequestId, ScanRange};
+use crate::message::{DigestScope, Message, RequestId, ScanRange};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::receipt::Receipt;
@@ -130,7 +130,7 @@ pub enum PeerReplyKind {
     /// Like `Found`, but the reply is an error if the record is a collection larger than `bytes_max`.
     FoundWithinLimit { bytes_max: usize },
     /// [`Message::DigestReply`].
-    DigestReply,
+    DigestReply(DigestScope),
     /// [`Message::Scanned`].
     Scanned,
     /// [`Message::Counted`].
@@ -194,12 +194,11 @@ pub trait Shell {
     fn record_failover(&mut self, key_hash: u64, requested_at: Hlc);
 
     /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at
-    /// `requested_at`. Fences are not persisted, so all requests from before this node's start count as
-    /// fenced.
+    /// `requested_at`. All requests from before this node's start count as fenced.
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
 
-    /// Like [`is_fenced_by_failover`](Shell::is_fenced_by_failover), but considers only the fences that were
-    /// set since this node started.
+    /// Like [`is_fenced_by_failover`](Shell::is_fenced_by_failover), but a restart alone fences no request.
+    /// A fence must survive restarts and power losses.
     fn has_recorded_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
 
     /// Adds `row` to the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) once

@@ -8,8 +8,8 @@ use gyre_storage::{
 };
 
 use super::{
-    CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange, flag,
-    kind, projection, reason,
+    CasMode, ClockReading, DecodeError, DigestScope, HintTargets, Levels, Message, Reason, RequestId,
+    ScanRange, flag, kind, projection, reason,
 };
 use crate::level::{Consistency, Level, QuorumMode};
 use crate::node::NodeId;
@@ -128,7 +128,8 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
             level: read_level(reader)?,
             key: read_key(reader)?,
         },
-        kind::DIGEST => Message::Digest {
+        kind::DIGEST | kind::DIGEST_WITH_DELETIONS => Message::Digest {
+            scope: if kind == kind::DIGEST { DigestScope::Contents } else { DigestScope::WithDeletions },
             request: read_request(reader)?,
             level: read_level(reader)?,
             key: read_key(reader)?,

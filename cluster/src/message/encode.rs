@@ -6,7 +6,9 @@ use gyre_storage::{
     Body, Cell, KeyChange, KeyCount, KeyRef, LiveKey, Projection, Row, StringEncoding, Version,
 };
 
-use super::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange, flag, kind, projection, reason};
+use super::{
+    CasMode, DigestScope, HintTargets, Message, Reason, RequestId, ScanRange, flag, kind, projection, reason,
+};
 use crate::level::{Level, QuorumMode};
 use crate::wire;
 
@@ -74,7 +76,13 @@ impl Message<'_> {
                 put_version(out, transaction.0);
             }
             Message::Read { request, level, key } => put_read(out, kind::READ, *request, *level, key),
-            Message::Digest { request, level, key } => put_read(out, kind::DIGEST, *request, *level, key),
+            Message::Digest { request, level, scope, key } => {
+                let kind = match scope {
+                    DigestScope::Contents => kind::DIGEST,
+                    DigestScope::WithDeletions => kind::DIGEST_WITH_DELETIONS,
+                };
+                put_read(out, kind, *request, *level, key);
+            }
             Message::Found { request, .. } => put_header(out, kind::FOUND, *request),
             Message::DigestReply { request, digest } => {
                 put_header(out, kind::DIGEST_REPLY, *request);

@@ -57,6 +57,7 @@
 //! | 50 | Rpc | request, payload |
 //! | 51 | RpcReply | request, reply |
 //! | 52 | RunTransaction | request, commands |
+//! | 53 | Digest with [`DigestScope::WithDeletions`] | as for kind 4 |
 //!
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, if a read needs only some
 //! elements of a collection, the IDs of those elements. Kind numbers are never reused. During a rolling
@@ -164,6 +165,24 @@ pub enum CasMode {
     /// deadlock. A [`Message::CancelCas`] applies to this request only if it has at least this `ballot`. A
     /// replica that has a newer row of the key stores nothing, and replies with [`Message::Superseded`].
     Repeat { ballot: Hlc },
+}
+
+/// What the digest of a record covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DigestScope {
+    /// See [`Record::digest`].
+    Contents,
+    /// See [`Record::digest_with_deletions`].
+    WithDeletions,
+}
+
+impl DigestScope {
+    pub(crate) fn digest(self, record: &Record) -> u64 {
+        match self {
+            DigestScope::Contents => record.digest(),
+            DigestScope::WithDeletions => record.digest_with_deletions(),
+        }
+    }
 }
 
 /// The reason why a replica did not complete a request.
@@ -309,7 +328,7 @@ pub enum Message<'a> {
         record: Record,
     },
     /// Send the digest of the record of this key. Answered by [`Message::DigestReply`].
-    Digest { request: RequestId, level: Level, key: KeyRef<'a> },
+    Digest { request: RequestId, level: Level, scope: DigestScope, key: KeyRef<'a> },
     /// The digest of the record of a key.
     DigestReply {
         request: RequestId,

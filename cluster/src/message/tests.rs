@@ -8,7 +8,10 @@ use gyre_storage::{
 };
 use proptest::prelude::*;
 
-use super::{CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange};
+use super::{
+    CasMode, ClockReading, DecodeError, DigestScope, HintTargets, Levels, Message, Reason, RequestId,
+    ScanRange,
+};
 use crate::level::Level;
 use crate::level::{Consistency, QuorumMode};
 use crate::node::NodeId;
@@ -126,7 +129,10 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         },
         5 => Message::Found { request, record: record.clone() },
         6 if *flag => Message::Conflict { request },
-        6 => Message::Digest { request, level: Consistency::Quorum.into(), key },
+        6 => {
+            let scope = if *flag { DigestScope::Contents } else { DigestScope::WithDeletions };
+            Message::Digest { request, level: Consistency::Quorum.into(), scope, key }
+        }
         7 if *flag => {
             let row = row(Cell::Register, Body::Value(value), expiry);
             let mode = [CasMode::Store, CasMode::Prepare, CasMode::Repeat { ballot: Hlc(*number) }]

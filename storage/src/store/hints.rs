@@ -167,6 +167,9 @@ impl Store {
     /// anti-entropy has restored its lost rows.
     pub fn clear_repair_marks(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
+        if marks.iter().any(|(slot, _)| !self.is_complete(*slot)) {
+            self.restore_lost_fences()?;
+        }
         let removal = self.hints.begin_removal();
         let mut unchanged_slots = Vec::new();
         for (slot, hlc) in marks {

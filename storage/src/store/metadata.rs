@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Store;
 use crate::batch::Batch;
-use crate::engine::Advance;
+use crate::engine::{Advance, Engine};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::options::FsyncPolicy;
@@ -26,13 +26,25 @@ const PROBE_NAME: &str = "room";
 /// therefore need to write the ceiling only once per `CLOCK_CEILING_LEAD_MS`.
 const CLOCK_CEILING_LEAD_MS: u64 = 400;
 
+/// The name under which [`Store::meta_put`] saves the record `name`.
+pub(super) fn caller_name(name: &str) -> String {
+    [META_CALLER_PREFIX, name].concat()
+}
+
+/// Reads the timestamp in the record `name`. Returns zero if there is no such record.
+pub(super) fn read_timestamp(engine: &dyn Engine, name: &str) -> Result<Hlc, StorageError> {
+    let Some(bytes) = engine.get(Family::Meta, name.as_bytes())? else { return Ok(Hlc::ZERO) };
+    let bytes = bytes.try_into().map_err(|_| StorageError::corrupt("malformed timestamp in the metadata"))?;
+    Ok(Hlc(u64::from_be_bytes(bytes)))
+}
+
 impl Store {
     /// Returns the metadata record `name`, if it exists.
     pub fn meta_get(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
         if let Some(bytes) = self.pending_meta.lock().get(name) {
             return Ok(Some(bytes.clone()));
         }
-        self.engine.get(Family::Meta, [META_CALLER_PREFIX, name].concat().as_bytes())
+        self.engine.get(Family::Meta, caller_name(name).as_bytes())
     }
 
     /// Writes the metadata record `name` and syncs it to disk. Intended for small data, such as the node's
@@ -71,7 +83,7 @@ impl Store {
             Ok(Advance::Next)
         })?;
         for (name, bytes) in records {
-            batch.put_meta(&[META_CALLER_PREFIX, name].concat(), bytes);
+            batch.put_meta(&caller_name(name), bytes);
         }
         self.write_meta(&mut batch)?;
         self.sync()
@@ -80,7 +92,7 @@ impl Store {
     fn write_caller_meta(&self, records: &BTreeMap<String, Vec<u8>>) -> Result<(), StorageError> {
         let mut batch = Batch::default();
         for (name, bytes) in records {
-            batch.put_meta(&[META_CALLER_PREFIX, name].concat(), bytes);
+            batch.put_meta(&caller_name(name), bytes);
         }
         self.write_meta(&mut batch)?;
         self.sync()

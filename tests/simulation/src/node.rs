@@ -455,8 +455,8 @@ impl Node {
                 });
                 message
             }
-            Message::Digest { request, key, .. } if env.bug == Some(PlantedBug::ReadsDoNotWait) => {
-                Message::Digest { request, level: Consistency::One.into(), key }
+            Message::Digest { request, scope, key, .. } if env.bug == Some(PlantedBug::ReadsDoNotWait) => {
+                Message::Digest { request, level: Consistency::One.into(), scope, key }
             }
             Message::Read { request, key, .. } if env.bug == Some(PlantedBug::ReadsDoNotWait) => {
                 Message::Read { request, level: Consistency::One.into(), key }

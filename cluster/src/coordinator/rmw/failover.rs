@@ -8,28 +8,9 @@ use super::cas_primary::Acceptors;
 use crate::coordinator::context::Context;
 use crate::coordinator::forward::Forwarder;
 use crate::coordinator::operation::Action;
-use crate::coordinator::primary::Failover;
-use crate::message::Message;
 use crate::outcome::Failure;
 
 impl RmwOp {
-    /// Fences the former primary, so that from now on no replica accepts a row that the former primary has
-    /// proposed for this RMW. Links deliver messages in order, so the read that follows sees any row that was
-    /// accepted earlier.
-    pub(super) fn fence_former_primary(&self, cx: &mut Context<'_>) {
-        let Some(Failover { requested_at, .. }) =
-            self.failover.filter(|_| self.newest_read_version.is_none())
-        else {
-            return;
-        };
-        let key_hash = cx.key.hash64();
-        cx.shell.record_failover(key_hash, requested_at);
-        let local = cx.env.config.node;
-        for (_, node) in self.replicas.iter().filter(|&(_, node)| node != local) {
-            cx.send(node, &Message::Failover { key_hash, requested_at });
-        }
-    }
-
     /// Narrows `acceptors` to the replicas that may safely accept a row of `cell` after a failover. Returns
     /// `None` if repeating the command is unsafe. Without a failover, returns `acceptors` unchanged.
     ///

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use gyre_storage::{Body, Hlc, KeyRef, Record, Row, Version};
+use gyre_storage::{Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, Record, Row, Version};
 
 use super::rmw::SET_NX;
-use super::{Harness, LINK, ONE, PEER_REQUEST_ID, QUORUM, REQUESTED_AT, timeout, value};
+use super::{Harness, LINK, ONE, PEER_REQUEST_ID, QUORUM, REQUESTED_AT, timeout, value, version};
 use crate::level::Consistency;
 use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
@@ -133,6 +133,61 @@ fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
+fn assert_outcome_is_unknown(harness: &Harness) {
+    let reason = Reason::Timeout { needed: 2, acked: 0 };
+    assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
+}
+
+#[test]
+fn a_replica_that_has_missed_the_fence_does_not_count_toward_the_read_quorum() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(1, b"old"));
+    harness.shell.full_queues.insert(harness.replicas[(local_index(&harness) + 2) % 3]);
+    harness.receive_rmw(2, APPEND, (QUORUM, QUORUM), true);
+    harness.shell.full_queues.clear();
+    let fenced_peer = harness.shell.sent.remove(0).to.0;
+    harness.reply_with_storage_error(fenced_peer);
+    assert_outcome_is_unknown(&harness);
+}
+
+fn local_index(harness: &Harness) -> usize {
+    harness.replicas.iter().position(|replica| *replica == NodeId(1)).unwrap()
+}
+
+/// Both replicas have the same members, because node 1 never stored the member that the first attempt removed.
+#[test]
+fn the_new_primary_notices_that_the_former_primary_has_removed_an_element_that_it_never_stored() {
+    let record_of = |patch: Patch, hlc| {
+        let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
+        Record::from_row(&Row {
+            key,
+            cell: Cell::Patch,
+            version: version(hlc),
+            expiry: None,
+            body: Body::Value(&patch),
+        })
+    };
+    let (mut addition, mut removal, mut commands) = (Patch::default(), Patch::default(), Vec::new());
+    addition.put(ElementId::from_name(ElementKind::Set, b"a"), b"a", b"");
+    removal.delete(ElementId::from_name(ElementKind::Set, b"b"));
+    put_command(&mut commands, b"srem", [&b"b"[..]].into_iter());
+    let local = record_of(addition, 1);
+    let remote = local.merge(&record_of(removal, REQUESTED_AT.0 + 1));
+    assert_eq!(local.digest(), remote.digest());
+    let mut harness = Harness::new();
+    harness.shell.record = Some(local);
+    harness.disconnect(3);
+    harness.receive_rmw(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM), true);
+    harness.shell.sent.remove(0);
+    for _ in 0..4 {
+        if !harness.pending_requests(2).is_empty() {
+            harness.reply_as_replica(2, &remote);
+        }
+        harness.commit_batch();
+    }
+    assert_outcome_is_unknown(&harness);
+}
+
 /// An `RPUSH` has failed over from node 3 to node 1. Node 2 may have accepted node 3's compare-and-set,
 /// although node 3 never received the acknowledgment and so did not store the row. If node 3 were then
 /// allowed to accept node 1's compare-and-set, the element would be pushed twice. Node 1 therefore sends its
@@ -164,7 +219,7 @@ fn a_replica_rejects_the_cas_of_a_fenced_primary() {
     receive(&mut harness, Message::Failover { key_hash: key.hash64(), requested_at: REQUESTED_AT });
     let row = Row {
         key,
-        cell: gyre_storage::Cell::Register,
+        cell: Cell::Register,
         version: Version { hlc: Hlc(REQUESTED_AT.0 + 9), node: 2 },
         expiry: None,
         body: Body::string(b"v", None),

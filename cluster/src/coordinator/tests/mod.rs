@@ -383,7 +383,7 @@ impl Harness {
         let record = record.clone();
         self.reply(node, |message, request| match message {
             Message::Read { .. } => Message::Found { request, record },
-            Message::Digest { .. } => Message::DigestReply { request, digest: record.digest() },
+            Message::Digest { scope, .. } => Message::DigestReply { request, digest: scope.digest(&record) },
             Message::Apply { .. } | Message::MergeRows { .. } | Message::CancelCas { .. } => {
                 Message::Applied { request }
             }

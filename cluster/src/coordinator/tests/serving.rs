@@ -48,7 +48,8 @@ fn a_replica_answers_record_and_digest_requests_from_memory_or_from_disk() {
     for is_on_disk in [false, true] {
         harness.shell.record = (!is_on_disk).then(|| record.clone());
         receive(&mut harness, Message::Read { request: REQUEST, level: super::QUORUM.into(), key: KEY });
-        receive(&mut harness, Message::Digest { request: REQUEST, level: super::QUORUM.into(), key: KEY });
+        let (level, scope) = (super::QUORUM.into(), crate::message::DigestScope::Contents);
+        receive(&mut harness, Message::Digest { request: REQUEST, level, scope, key: KEY });
         for completion in std::mem::take(&mut harness.shell.disk_reads) {
             harness.core.on_local_record(&mut harness.shell, harness.now, completion, Some(record.clone()));
         }
