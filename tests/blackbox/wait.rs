@@ -200,3 +200,17 @@ fn waitaof_in_a_transaction_does_not_report_uncommitted_writes_as_synced() {
         cluster.client(0).pipeline(&["MULTI", "SET k v", "WAITAOF 1 0 0", "EXEC"].map(String::from));
     assert_eq!(replies[3], Reply::Array(vec![Reply::ok(), Reply::Array(vec![Reply::Integer(0); 2])]));
 }
+
+#[test]
+fn wait_does_not_block_after_a_forwarded_write_with_an_unknown_outcome() {
+    let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000"]);
+    let key = find_hash_tag(&cluster, |replica_nodes| replica_nodes[0] == 2);
+    let mut client = cluster.client(0);
+    cluster.nodes[2].freeze_and_wait();
+    // If the freeze was detected before the command arrived, another replica has executed it.
+    let is_known = client.run(&format!("INCR {key}")) == Reply::Integer(1);
+    let started_at = Instant::now();
+    assert_wait_count(&mut client, "WAIT 2 0", if is_known { 2 } else { 0 }, "INCR");
+    assert!(started_at.elapsed() < Duration::from_secs(60));
+    cluster.nodes[2].thaw();
+}

@@ -95,7 +95,8 @@ async fn wait_for_acknowledgments(
     let ledgers = connection.session.borrow().acknowledgments.ledgers();
     let acknowledged = async {
         join_all(ledgers.into_iter().map(|ledger| poll_ledger(cx, &connection, ledger, required_acks))).await;
-        while lowest_ack_count() < required_acks {
+        // A final count of 0 stems from a write with an unknown outcome, so there is nothing to wait for.
+        while (1..required_acks).contains(&lowest_ack_count()) {
             sleep(POLL_PAUSE_MAX).await;
         }
     };
