@@ -34,7 +34,6 @@ impl Connections {
             waiting_for_peers: RefCell::default(),
             announced_epoch: Cell::new(0),
             unconfirmed_peers: RefCell::default(),
-            queued_subscription_changes: Cell::new(0),
             expiry_poll_wakeup: Rc::default(),
             http: HttpState::default(),
             http_warning_limiter: RefCell::default(),

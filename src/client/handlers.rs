@@ -8,6 +8,7 @@ use gyre_commands::{CommandResult, CommandSpec, Handler, ServerCommand};
 use gyre_protocol::{Args, OwnedArgs, Reply};
 
 use crate::client::client_info::redirect_id;
+use crate::client::commands::pubsub::SubscriptionChange;
 use crate::client::commands::{
     acl, client, cluster, cluster_keys, config, connection, consistency, flush, functions, gyre, info,
     latency, pubsub, replicas, scan, scripting, server, slowlog, transaction, wait,
@@ -24,12 +25,14 @@ pub enum ServerHandler {
     Immediate(fn(&mut SyncCommandContext<'_>, Args<'_>) -> CommandResult),
     /// Runs as a task on the worker, and may wait for replicas.
     Task(for<'a> fn(&'a CommandContext, &'a OwnedArgs) -> LocalBoxFuture<'a, CommandResult>),
+    /// Changes the client's subscriptions synchronously, and replies once other nodes have confirmed that.
+    Subscription(SubscriptionChange),
 }
 
 /// Whether `command` may wait for replicas.
 pub fn runs_as_task(command: &CommandSpec) -> bool {
     match command.handler {
-        Handler::Server(command) => matches!(server_handler(command), ServerHandler::Task(_)),
+        Handler::Server(command) => !matches!(server_handler(command), ServerHandler::Immediate(_)),
         Handler::Subcommands => false,
         _ => true,
     }
@@ -38,8 +41,16 @@ pub fn runs_as_task(command: &CommandSpec) -> bool {
 /// Runs a server command or a data command in the current task.
 pub async fn run(cx: &CommandContext, command: &CommandSpec, args: &OwnedArgs) -> CommandResult {
     match command.handler {
-        Handler::Server(command) => match server_handler(command) {
+        Handler::Server(server_command) => match server_handler(server_command) {
             ServerHandler::Task(run) => run(cx, args).await,
+            ServerHandler::Subscription(change) => {
+                let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
+                let confirmation = cx.worker().step(|tick| {
+                    let session = &mut connection.session.borrow_mut();
+                    Box::pin(pubsub::change_subscriptions(session, tick, (command, args.args()), change))
+                });
+                Ok(confirmation.await)
+            }
             ServerHandler::Immediate(run) => {
                 let reply = cx.with_immediate_context(|cx| run(cx, args.args()).unwrap_or_else(Reply::from));
                 // `reply` is `None` only if the node is stopping.
@@ -55,7 +66,7 @@ pub async fn run(cx: &CommandContext, command: &CommandSpec, args: &OwnedArgs) -
 /// The handler of `command`.
 pub fn server_handler(command: ServerCommand) -> ServerHandler {
     use ServerCommand as C;
-    use ServerHandler::{Immediate, Task};
+    use ServerHandler::{Immediate, Subscription, Task};
     match command {
         C::Ping => Immediate(|cx, args| connection::ping(cx.settings, args)),
         C::Echo => Immediate(|_, args| Ok(connection::echo(args))),
@@ -96,12 +107,10 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::Readonly => Immediate(|cx, _| Ok(consistency::readonly(cx.settings))),
         C::Readwrite => Immediate(|cx, _| Ok(consistency::readwrite(cx.settings))),
         C::Asking | C::AclSave => Immediate(|_, _| Ok(Reply::Ok)),
-        C::Subscribe => Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Channel))),
-        C::Unsubscribe => Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, SubscriptionKind::Channel))),
-        C::Psubscribe => Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Pattern))),
-        C::Punsubscribe => {
-            Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, SubscriptionKind::Pattern)))
-        }
+        C::Subscribe => Subscription(SubscriptionChange::Add(SubscriptionKind::Channel)),
+        C::Unsubscribe => Subscription(SubscriptionChange::Remove(SubscriptionKind::Channel)),
+        C::Psubscribe => Subscription(SubscriptionChange::Add(SubscriptionKind::Pattern)),
+        C::Punsubscribe => Subscription(SubscriptionChange::Remove(SubscriptionKind::Pattern)),
         C::Publish => Task(|cx, args| Box::pin(pubsub::publish(cx, args, SubscriptionKind::Channel))),
         C::PubsubChannels => Task(|cx, args| Box::pin(pubsub::channels(cx, args, SubscriptionKind::Channel))),
         C::PubsubNumpat => Immediate(|cx, _| Ok(pubsub::numpat(cx))),
@@ -110,8 +119,8 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
             Task(|cx, args| Box::pin(pubsub::channels(cx, args, SubscriptionKind::Shard)))
         }
         C::PubsubShardnumsub => Task(|cx, args| Box::pin(pubsub::numsub(cx, args, SubscriptionKind::Shard))),
-        C::Ssubscribe => Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Shard))),
-        C::Sunsubscribe => Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, SubscriptionKind::Shard))),
+        C::Ssubscribe => Subscription(SubscriptionChange::Add(SubscriptionKind::Shard)),
+        C::Sunsubscribe => Subscription(SubscriptionChange::Remove(SubscriptionKind::Shard)),
         C::Spublish => Task(|cx, args| Box::pin(pubsub::publish(cx, args, SubscriptionKind::Shard))),
         C::Info => Task(|cx, args| Box::pin(info::info(cx, args))),
         C::ConfigGet => Immediate(|cx, args| Ok(config::get(&cx.node.config.load(), args))),

@@ -7,18 +7,21 @@
 //! ([`Access::may_overlap_with`]). A command that names several keys or no key runs alone. A write that can
 //! wake another client waits for earlier writes ([`Pipeline::may_signal`]).
 
+mod access;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use gyre_cluster::coordinator::OpId;
 use gyre_cluster::message::Levels;
-use gyre_cluster::node::NodeId;
 use gyre_commands::footprint::resize_reservation;
-use gyre_commands::{CommandSpec, Flags, Traits};
-use gyre_protocol::{Args, OwnedArgs, Reservation, Resp, Writer};
-use gyre_storage::{KeyRef, Record, UnixMillis};
+use gyre_commands::{CommandSpec, Flags};
+use gyre_protocol::{OwnedArgs, Reservation, Resp, Writer};
+use gyre_storage::{Record, UnixMillis};
 
 use crate::client::render::{ReplyShape, long_string, write_value};
+
+pub use self::access::Access;
 
 /// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;
@@ -66,54 +69,6 @@ const IMMEDIATE_REPLY_BYTES: usize = 64;
 /// Replies that are held back to be sent together (see `should_hold_output`) are sent once their total size
 /// reaches this limit.
 const COALESCED_BYTES_MAX: usize = 64 << 10;
-
-/// How a command accesses its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    Read,
-    /// Reads the key from disk, so the size of the reply is unknown. No other command of the connection runs
-    /// on that key at the same time, because each concurrent read would hold its own copy of the value.
-    DiskRead,
-    /// Writes the key without reading it. Such writes are ordered by their versions, so they may arrive in
-    /// any order.
-    BlindWrite,
-    /// Increments the key. Several increments of one key may be in flight together if they go to the same
-    /// primary, which executes them in the order in which they arrive.
-    Increment {
-        primary: Option<NodeId>,
-    },
-    /// Any other read-modify-write. No other command of the connection runs on that key at the same time,
-    /// because large requests travel more slowly than small ones: a later, smaller request could reach the
-    /// primary first, and be executed before this one.
-    Rmw,
-    /// Accesses several keys, no key, or all keys. It starts only after all earlier commands of the
-    /// connection have completed, and all later commands wait until it has completed.
-    Barrier,
-    /// Like `Barrier`, but for a transaction that does not use the connection's state. Consecutive
-    /// transactions need not wait for each other here: they are passed together to the executor, which orders
-    /// them. The next `MULTI` need not wait for them either.
-    Transaction,
-}
-
-impl Access {
-    /// The hash of the key that `command` accesses (0 for a barrier), and the kind of access.
-    pub fn of(command: &CommandSpec, args: Args<'_>, db: u8) -> (u64, Access) {
-        let mut keys = command.keys(args);
-        match (keys.next(), keys.next()) {
-            (Some((key_index, _)), None) if !command.has(Traits::BARRIER) => {
-                let hash = KeyRef::new(db, args.arg(key_index)).hash64();
-                (hash, if command.flags.contains(Flags::WRITE) { Access::Rmw } else { Access::Read })
-            }
-            _ => (0, Access::Barrier),
-        }
-    }
-
-    /// Whether a command with this access may start while a command with the access `earlier` is in flight on
-    /// the same key.
-    fn may_overlap_with(self, earlier: Access) -> bool {
-        self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Increment { .. })
-    }
-}
 
 /// The place of one command in the order of replies (a reply slot is unrelated to hash slots). Either the
 /// command is in flight, or its reply is waiting for earlier commands to complete.
@@ -387,7 +342,7 @@ impl Pipeline {
         oldest.is_some_and(|oldest| oldest.access == Access::Barrier)
     }
 
-    /// Whether `command`, which can [wake another client](Traits::SIGNALS), may start now. It waits for
+    /// Whether `command`, which can wake another client (`Traits::SIGNALS`), may start now. It waits for
     /// earlier writes to other keys, so that the woken client sees them: an `LPUSH` of a job waits for the
     /// `HSET` of the job's data. It does not wait for earlier calls of the same command. Writes of the same
     /// key keep their order anyway.
@@ -568,6 +523,11 @@ impl Pipeline {
         if let Some(pending) = self.reply_slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
             pending.is_suppressed = false;
         }
+    }
+
+    /// The commands in flight, oldest first.
+    pub fn commands_in_flight(&self) -> impl Iterator<Item = &'static CommandSpec> {
+        self.reply_slots.iter().filter_map(|slot| Some(slot.pending.as_ref()?.command))
     }
 
     /// The number of commands in flight.

@@ -67,9 +67,9 @@ impl Session {
                 self.dispatch_large(request, &parser, tick);
                 continue;
             }
-            // A *barrier* is a command that runs alone on its connection, such as `ACL SETUSER`, `CONFIG SET`
-            // or `SUBSCRIBE`. It may change the permissions and limits that apply to the next request, so
-            // that request is not even parsed yet.
+            // A *barrier* is a command that runs alone on its connection, such as `ACL SETUSER` or
+            // `CONFIG SET`. It may change the permissions and limits that apply to the next request, so that
+            // request is not even parsed yet.
             if !buffer.is_empty() && self.pipeline.has_barrier() {
                 self.waiting_for = Some(WaitingFor::Commands);
                 break;
@@ -162,7 +162,7 @@ impl Session {
 
     /// Starts one request or replies to it at once, unless it must wait.
     pub(super) fn dispatch(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
-        debug_assert!(!self.pipeline.has_barrier() && !self.is_changing_subscriptions);
+        debug_assert!(!self.pipeline.has_barrier());
         let command = match table::resolve(args) {
             Ok(command) => command,
             Err(_) if is_http_keyword(args.arg(0)) => {
@@ -177,6 +177,9 @@ impl Session {
                 return self.reject_request(&error);
             }
         };
+        if self.is_changing_subscriptions() && !command.has(Traits::CHANGES_SUBSCRIPTIONS) {
+            return Dispatch::MustWait;
+        }
         if let Some(error) = self.admission_error(command, args, tick) {
             return self.reject_command(command, &error);
         }
@@ -235,10 +238,7 @@ impl Session {
         kind: SubscriptionKind,
         tick: &mut Tick<'_>,
     ) -> Dispatch {
-        // Queued subscription changes must take effect first. A task ensures that, because tasks start in the
-        // order in which they are spawned.
         if self.pipeline.in_flight() == 0
-            && self.connections.queued_subscription_changes.get() == 0
             && let Some(count) =
                 channels::try_publish(tick, &self.connections.shared, (kind, args.arg(1)), args.arg(2))
         {
@@ -266,6 +266,9 @@ impl Session {
         match command.server_command().map(handlers::server_handler) {
             Some(ServerHandler::Immediate(_)) if !self.may_run_immediately(command) => Dispatch::MustWait,
             Some(ServerHandler::Immediate(run)) => self.run_immediately(command, run, args, tick),
+            Some(ServerHandler::Subscription(change)) => {
+                self.change_subscriptions(command, args, change, tick)
+            }
             None if matches!(command.handler, Handler::Subcommands) => {
                 self.reject_request(&table::wrong_arity(command))
             }
@@ -344,7 +347,7 @@ impl Session {
         let started_at = tick.worker.now().mono;
         let reply = run(&mut cx, args).unwrap_or_else(Reply::from);
         if was_subscriber && !self.settings.is_subscriber() {
-            // Only RESET ends a client's subscriptions in this way, without running as a task.
+            // Only RESET ends a client's subscriptions in this way.
             let handle = tracking::client_handle(tick.worker.index, self.index, self.settings.id);
             channels::unsubscribe_all(tick, &self.connections.shared, handle);
         }

@@ -64,8 +64,6 @@ pub struct Connections {
     /// The peers to which this worker has resent the full list of its clients' subscriptions, and which have
     /// not yet confirmed that they have applied that list.
     pub(super) unconfirmed_peers: RefCell<BTreeSet<NodeId>>,
-    /// The number of commands that change subscriptions, and whose tasks are spawned but have not started.
-    pub(super) queued_subscription_changes: Cell<usize>,
     /// Indexes of the connections whose next request is waiting for free space in the send queues to peers,
     /// in FIFO order.
     pub(super) waiting_for_peers: RefCell<Vec<u32>>,
@@ -133,9 +131,8 @@ pub struct Session {
     pub(super) large_request: Option<Bytes>,
     /// What the next request is waiting for, if anything.
     pub(super) waiting_for: Option<WaitingFor>,
-    /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. While such a command
-    /// runs, no other command starts, and pub/sub messages are queued behind the command's reply.
-    pub(super) is_changing_subscriptions: bool,
+    /// The sequence number of the latest `CLIENT TRACKING` or command that changes subscriptions.
+    pub(super) last_subscription_change: Option<u32>,
     /// The read-modify-writes that later requests in the read buffer may still join.
     pub(super) open_chains: Vec<OpenChain>,
     /// The transactions that later requests in the read buffer may still join.
@@ -194,7 +191,7 @@ impl Session {
             parsed_request_bytes: None,
             large_request: None,
             waiting_for: None,
-            is_changing_subscriptions: false,
+            last_subscription_change: None,
             open_chains: Vec::new(),
             open_request: None,
             prefetched_requests: 0,
@@ -267,9 +264,18 @@ impl Session {
         }
     }
 
-    /// Sends the client a RESP3-encoded pub/sub message.
+    /// Whether the reply to a subscription change has yet to be sent. Until it is, only further subscription
+    /// changes start, and pub/sub messages are queued behind the pending replies.
+    pub fn is_changing_subscriptions(&self) -> bool {
+        self.last_subscription_change.is_some_and(|sequence| self.pipeline.is_reply_pending(sequence))
+    }
+
+    /// Sends the client a RESP3-encoded pub/sub message. Drops the message if the client has no subscription
+    /// left, because a RESP2 client would mistake it for the reply to its next command.
     pub fn deliver_message(&mut self, message: &Bytes) {
-        self.pipeline.write_message(message, self.settings.resp, self.is_changing_subscriptions);
+        if self.settings.is_subscriber() {
+            self.pipeline.write_message(message, self.settings.resp, self.is_changing_subscriptions());
+        }
     }
 
     /// Stops accepting requests. Commands in flight still complete.

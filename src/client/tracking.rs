@@ -75,8 +75,9 @@ impl Session {
         if resp == Resp::Three {
             self.send_push(&invalidation_push(invalidations));
         } else if self.settings.is_subscriber() {
+            // A RESP2 client recognizes a message only after it has read the reply to its `SUBSCRIBE`.
             let message = invalidation_message(invalidations);
-            self.pipeline.write_push(|out| message.write(&mut Writer::new(out, resp)));
+            self.pipeline.write_immediate(|out| message.write(&mut Writer::new(out, resp)));
         }
     }
 

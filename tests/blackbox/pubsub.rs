@@ -420,6 +420,44 @@ fn publish_counts_a_subscriber_whose_subscribe_arrived_immediately_before() {
 }
 
 #[test]
+fn a_pipelined_subscribe_takes_effect_while_earlier_commands_wait_for_other_nodes() {
+    let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "60000", "--request-timeout-ms", "120000"]);
+    let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
+    assert_eq!(subscriber.run("SET k v"), Reply::ok());
+    publisher.run("PING");
+    cluster.nodes[1..].iter().for_each(|node| node.freeze_and_wait());
+    let subscriptions: String = (1..=9).map(|number| format!("SUBSCRIBE c{number}\r\n")).collect();
+    subscriber.send_raw(format!("GET k\r\n{subscriptions}").as_bytes()).unwrap();
+    eventually_equals("the client has subscribed", &Reply::Integer(1), || publisher.run("PUBLISH c9 hello"));
+    cluster.nodes[1..].iter().for_each(|node| node.thaw());
+    assert_eq!(subscriber.receive().unwrap(), Reply::bulk("v"));
+    for count in 1..=9 {
+        assert_eq!(next_message(&mut subscriber)[2], Reply::Integer(count));
+    }
+    assert_eq!(next_message(&mut subscriber), bulk_strings(&["message", "c9", "hello"]));
+}
+
+#[test]
+fn no_message_follows_the_reply_to_unsubscribe_or_reset() {
+    let cluster = Cluster::start_with(1, &["--workers", "1"]);
+    let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
+    publisher.run("PING");
+    for command in ["UNSUBSCRIBE", "RESET"].repeat(5) {
+        update_subscriptions(&mut subscriber, "SUBSCRIBE c", 1);
+        // The node reads both requests in the same iteration of its event loop.
+        cluster.nodes[0].freeze_and_wait();
+        publisher.send_raw(b"PUBLISH c last\r\n").unwrap();
+        subscriber.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
+        cluster.nodes[0].thaw();
+        let recipient_count = publisher.receive().unwrap();
+        let message = Reply::Array(bulk_strings(&["message", "c", "last"]));
+        let received_count = (0..2).take_while(|_| subscriber.receive().unwrap() == message).count();
+        assert!(command == "RESET" || recipient_count == Reply::Integer(received_count.try_into().unwrap()));
+        assert_eq!(subscriber.run("ECHO next"), Reply::bulk("next"), "after {command}");
+    }
+}
+
+#[test]
 fn an_lpush_and_the_brpop_that_it_unblocks_each_cause_exactly_one_event() {
     let cluster = Cluster::start(3);
     let [mut subscriber, mut producer, mut consumer] = [0, 1, 2].map(|node| cluster.client(node));

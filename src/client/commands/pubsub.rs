@@ -2,104 +2,101 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 
+use gyre_cluster::node::NodeId;
 use gyre_cluster::pubsub::{ByKind, MATCHING_COST_MAX, SubscriptionKind, SubscriptionLimitError};
 use gyre_commands::args::{number, too_many_arguments};
 use gyre_commands::gather::gather;
-use gyre_commands::{CommandError, CommandResult, glob};
-use gyre_protocol::{OwnedArgs, Reply};
+use gyre_commands::{CommandError, CommandResult, CommandSpec, glob};
+use gyre_protocol::{Args, OwnedArgs, Reply};
 
 use crate::client::channels::{self, subscription_reply};
 use crate::client::context::SyncCommandContext;
 use crate::client::settings::SessionSettings;
-use crate::client::state::CommandContext;
+use crate::client::state::{CommandContext, Session};
+use crate::client::tracking::client_handle;
+use crate::worker::Tick;
 
 const TOO_MANY_SUBSCRIPTIONS: &str = "ERR the clients of this node have too many subscriptions";
 const CHANNEL_TOO_LONG: CommandError = CommandError::text(
     "ERR channel name is too long to be matched against all subscribed patterns: shorten it, or use SPUBLISH",
 );
 
-/// `SUBSCRIBE`, `PSUBSCRIBE`, `SSUBSCRIBE`.
-pub async fn subscribe(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKind) -> CommandResult {
-    if kind == SubscriptionKind::Pattern {
-        args.from(1).try_for_each(glob::check_cost)?;
-    }
-    update_subscriptions(cx, kind, true, &args.from(1).collect::<Vec<_>>()).await
+/// What `SUBSCRIBE`, `UNSUBSCRIBE` or one of their variants for patterns and shard channels does.
+#[derive(Clone, Copy)]
+pub enum SubscriptionChange {
+    Add(SubscriptionKind),
+    /// Without arguments, removes all subscriptions of the kind.
+    Remove(SubscriptionKind),
 }
 
-/// `UNSUBSCRIBE`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`. Without arguments, cancels all subscriptions of `kind`.
-pub async fn unsubscribe(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKind) -> CommandResult {
-    if args.len() > 1 {
-        return update_subscriptions(cx, kind, false, &args.from(1).collect::<Vec<_>>()).await;
+/// Applies `change` to the names in `args`, for the client of `session`. The change takes effect on this node
+/// before the function returns. The returned future waits until every node that routes the affected messages
+/// has confirmed it, and yields one reply per name, or a single reply if there is no name.
+pub fn change_subscriptions(
+    session: &mut Session,
+    tick: &mut Tick<'_>,
+    (command, args): (&CommandSpec, Args<'_>),
+    change: SubscriptionChange,
+) -> impl Future<Output = Reply> + use<> {
+    let (connections, worker) = (Rc::clone(&session.connections), Rc::clone(tick.worker));
+    connections.sync_with_ring(tick);
+    let result = apply_change(session, tick, (command, args), change);
+    async move {
+        let (reply, nodes) = result.unwrap_or_else(|error| (error.into(), BTreeSet::new()));
+        connections.confirm_subscriptions(&worker, nodes).await;
+        reply
     }
-    let subscribed_names = cx.shared().pubsub.lock().subscriptions_of(cx.client_handle(), kind);
-    update_subscriptions(cx, kind, false, &subscribed_names.iter().map(|name| &**name).collect::<Vec<_>>())
-        .await
 }
 
-/// Subscribes the client to `names`, or unsubscribes it, and then waits until the change has been confirmed
-/// by every node that needs it for routing messages. Returns one reply per name, or a single reply if `names`
-/// is empty.
-async fn update_subscriptions(
-    cx: &CommandContext,
-    kind: SubscriptionKind,
-    is_subscribe: bool,
-    names: &[&[u8]],
-) -> CommandResult {
-    let event = match (kind, is_subscribe) {
-        (SubscriptionKind::Channel, true) => "subscribe",
-        (SubscriptionKind::Channel, false) => "unsubscribe",
-        (SubscriptionKind::Pattern, true) => "psubscribe",
-        (SubscriptionKind::Pattern, false) => "punsubscribe",
-        (SubscriptionKind::Shard, true) => "ssubscribe",
-        (SubscriptionKind::Shard, false) => "sunsubscribe",
-    };
-    let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
-    let (shared, mut nodes_to_confirm) = (cx.shared(), BTreeSet::new());
-    let connections = Rc::clone(&connection.session.borrow().connections);
-    let replies = cx.worker().step(|tick| {
-        connections.sync_with_ring(tick);
-        let session = &mut *connection.session.borrow_mut();
-        let mut replies = Vec::with_capacity(names.len());
-        for name in names {
-            let changed = shared.pubsub.lock().set_subscription(cx.client_handle(), kind, name, is_subscribe);
-            if changed == Ok(true) {
-                let count_of_kind = session.settings.subscriptions.get_mut(kind);
-                *count_of_kind = if is_subscribe { *count_of_kind + 1 } else { *count_of_kind - 1 };
-                nodes_to_confirm.extend(channels::announce_subscription_change(
-                    tick,
-                    shared,
-                    kind,
-                    name,
-                    if is_subscribe { 1 } else { -1 },
-                ));
-            }
-            replies.push(match changed {
-                Ok(_) => subscription_reply(
-                    event,
-                    Some(name),
-                    reported_subscription_count(&session.settings, kind),
-                ),
-                Err(SubscriptionLimitError) => Reply::error(TOO_MANY_SUBSCRIPTIONS),
-            });
+/// Updates this node's subscription table. Returns the reply, and the nodes to which the change was announced.
+fn apply_change(
+    session: &mut Session,
+    tick: &mut Tick<'_>,
+    (command, args): (&CommandSpec, Args<'_>),
+    change: SubscriptionChange,
+) -> Result<(Reply, BTreeSet<NodeId>), CommandError> {
+    let (SubscriptionChange::Add(kind) | SubscriptionChange::Remove(kind)) = change;
+    let is_subscribe = matches!(change, SubscriptionChange::Add(_));
+    if is_subscribe && kind == SubscriptionKind::Pattern {
+        args.from(1).iter().try_for_each(glob::check_cost)?;
+    }
+    let shared = &Arc::clone(&session.connections.shared);
+    let handle = client_handle(tick.worker.index, session.index, session.settings.id);
+    if !is_subscribe {
+        // Messages that were published before this command must precede its reply.
+        for message in shared.delivery_queues.take_messages_for(tick.worker.index, handle) {
+            session.deliver_message(&message);
         }
-        if replies.is_empty() {
-            replies.push(subscription_reply(
-                event,
-                None,
-                reported_subscription_count(&session.settings, kind),
-            ));
+    }
+    let all_names = (args.len() == 1).then(|| shared.pubsub.lock().subscriptions_of(handle, kind));
+    let reply =
+        |name, settings: &_| subscription_reply(command.name, name, subscription_count(settings, kind));
+    let (mut replies, mut nodes) = (Vec::new(), BTreeSet::new());
+    for name in args.from(1).iter().chain(all_names.iter().flatten().map(|name| &**name)) {
+        let has_changed = shared.pubsub.lock().set_subscription(handle, kind, name, is_subscribe);
+        if has_changed == Ok(true) {
+            let count = session.settings.subscriptions.get_mut(kind);
+            *count = if is_subscribe { *count + 1 } else { *count - 1 };
+            let delta = if is_subscribe { 1 } else { -1 };
+            nodes.extend(channels::announce_subscription_change(tick, shared, kind, name, delta));
         }
-        session.entry.publish_settings(&session.settings);
-        replies
-    });
-    connections.confirm_subscriptions(cx.worker(), nodes_to_confirm).await;
-    Ok(Reply::Multiple(replies))
+        replies.push(match has_changed {
+            Ok(_) => reply(Some(name), &session.settings),
+            Err(SubscriptionLimitError) => Reply::error(TOO_MANY_SUBSCRIPTIONS),
+        });
+    }
+    if replies.is_empty() {
+        replies.push(reply(None, &session.settings));
+    }
+    session.entry.publish_settings(&session.settings);
+    Ok((Reply::Multiple(replies), nodes))
 }
 
 /// The subscription count that is reported to the client. As in Redis, channels and patterns share one count,
 /// and shard channels have a count of their own.
-fn reported_subscription_count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
+fn subscription_count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
     let ByKind { channels, patterns, shard_channels } = settings.subscriptions;
     if kind == SubscriptionKind::Shard { shard_channels } else { channels + patterns }
 }

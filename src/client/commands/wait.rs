@@ -100,6 +100,7 @@ async fn wait_for_acknowledgments(
             sleep(POLL_PAUSE_MAX).await;
         }
     };
+    // `block` marks the client as blocked when it is called. The wrapper defers that until `WAIT` has to wait.
     let unblocked = async { blocking::block(cx, &connection).await };
     tokio::select! {
         biased;

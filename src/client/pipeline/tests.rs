@@ -1,5 +1,6 @@
 //! Tests the order of replies, which commands may be in flight together, and how much memory replies may use.
 
+use gyre_cluster::node::NodeId;
 use gyre_commands::table::lookup;
 use gyre_protocol::MemoryBudget;
 use gyre_storage::{Hlc, Record, Version};

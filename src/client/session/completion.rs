@@ -193,9 +193,6 @@ impl Session {
         invalidations: &[Invalidation],
         tick: &Tick<'_>,
     ) {
-        // It is safe to clear `is_changing_subscriptions` unconditionally. A command that sets the flag runs
-        // alone on its connection, so if the flag is set, that command is the one that is completing now.
-        self.is_changing_subscriptions = false;
         let write = |writer: &mut Writer<'_>| {
             reply.write(writer);
             if !invalidations.is_empty() && writer.resp() == Resp::Three {

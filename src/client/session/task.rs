@@ -7,12 +7,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use gyre_commands::{CommandSpec, Flags, ServerCommand, Traits};
+use gyre_commands::{CommandSpec, Flags, ServerCommand};
 use gyre_executor::{Request, Transaction, TransactionFlags, needs_transaction};
 use gyre_protocol::{Args, Reply};
 use smallvec::SmallVec;
 
 use super::Dispatch;
+use crate::client::commands::pubsub::{self, SubscriptionChange};
 use crate::client::pipeline::Access;
 use crate::client::render::ReplyShape;
 use crate::client::state::{CommandContext, OpenRequest, Session};
@@ -107,6 +108,42 @@ impl Session {
         });
     }
 
+    /// Applies `change`, and spawns a task that replies once other nodes have confirmed it.
+    ///
+    /// Many clients publish without waiting for that reply, so the change takes effect as early as possible.
+    /// It waits only for commands that run alone or publish keyspace events, whose messages it must not affect.
+    pub(super) fn change_subscriptions(
+        &mut self,
+        command: &'static CommandSpec,
+        args: Args<'_>,
+        change: SubscriptionChange,
+        tick: &mut Tick<'_>,
+    ) -> Dispatch {
+        let has_events =
+            |earlier: &CommandSpec| earlier.enabled_events(tick.config.notify_keyspace_events).is_some();
+        if !self.pipeline.may_start(0, Access::Read) || self.pipeline.commands_in_flight().any(has_events) {
+            return Dispatch::MustWait;
+        }
+        let confirmation = pubsub::change_subscriptions(self, tick, (command, args), change);
+        let sequence = self.begin(command, args, 0, Access::Read, ReplyShape::Custom, tick);
+        // Subscription changes are confirmed even if `CLIENT REPLY` has turned replies off.
+        self.pipeline.force_reply();
+        self.pipeline.expect_reply_bytes(args.bytes());
+        self.last_subscription_change = Some(sequence);
+        if let Some(tracking) = &mut self.settings.tracking {
+            // An earlier `CLIENT CACHING` applies only to this command.
+            tracking.caching_override = None;
+        }
+        let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
+        let cx = CommandContext::new(worker, connections, self.index, &self.settings, false);
+        let permit = Rc::clone(&self.permit);
+        tokio::task::spawn_local(async move {
+            cx.complete(sequence, &confirmation.await);
+            drop(permit);
+        });
+        Dispatch::Handled
+    }
+
     /// Spawns a task that runs `command`, unless it must wait for earlier commands.
     pub(super) fn start_task(
         &mut self,
@@ -119,12 +156,8 @@ impl Session {
             return Dispatch::MustWait;
         }
         let sequence = self.begin(command, args, key_hash, access, ReplyShape::Custom, tick);
-        self.is_changing_subscriptions =
-            command.has(Traits::CHANGES_SUBSCRIPTIONS) || command.is(ServerCommand::ClientTracking);
-        if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
-            // Subscription changes are confirmed even if `CLIENT REPLY` has turned replies off.
-            self.pipeline.force_reply();
-            self.connections.queued_subscription_changes.update(|count| count + 1);
+        if command.is(ServerCommand::ClientTracking) {
+            self.last_subscription_change = Some(sequence);
         }
         if command.is(ServerCommand::Exec) {
             self.running_exec = self.end_multi();
@@ -137,9 +170,6 @@ impl Session {
         let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_reply_cached);
         let (arguments, permit) = (args.to_owned(), Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
-            if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
-                cx.connections().queued_subscription_changes.update(|count| count - 1);
-            }
             let reply = if command.flags.contains(Flags::BLOCKING) {
                 // A blocking command starts a transaction for each attempt that needs one.
                 handlers::run(&cx, command, &arguments).await.unwrap_or_else(Reply::from)

@@ -91,6 +91,17 @@ impl DeliveryQueues {
         !std::mem::replace(&mut queue.is_draining, true)
     }
 
+    /// Removes `subscriber` from the queued deliveries of its worker, and returns their messages in order.
+    pub fn take_messages_for(&self, worker_index: usize, subscriber: ClientId) -> Vec<Bytes> {
+        let Some(queue) = self.queues.get(worker_index) else { return Vec::new() };
+        let messages = Vec::from_iter(queue.lock().deliveries.iter_mut().filter_map(|delivery| {
+            delivery.subscribers.remove(delivery.subscribers.iter().position(|id| *id == subscriber)?);
+            Some(delivery.message.clone())
+        }));
+        self.bytes.fetch_sub(messages.len() * size_of::<ClientId>(), Ordering::Relaxed);
+        messages
+    }
+
     /// Removes and returns the next batch of deliveries for the given worker. An empty batch tells the
     /// worker to stop draining its queue until it is woken again.
     pub fn pop_batch(&self, worker_index: usize) -> Vec<Delivery> {
