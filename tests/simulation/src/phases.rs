@@ -161,12 +161,12 @@ impl World {
             self.checkers.count_converged_keys(&self.plan.keys, &self.nodes, &self.env);
         if self.plan.ends_with_repair {
             self.run_anti_entropy()?;
-            self.sweep_all_nodes();
+            self.sweep_all_nodes()?;
             self.check_replicas_equal()?;
             self.check_merkle_digests()?;
         }
         self.read_all_keys()?;
-        self.sweep_all_nodes();
+        self.sweep_all_nodes()?;
         self.check_replicas_equal()?;
         self.check_keyspace()?;
         self.run_tombstone_gc()
@@ -440,8 +440,10 @@ impl World {
     }
 
     /// Runs the expiry sweeper on every node now, instead of waiting until each node runs it on its own
-    /// schedule.
-    fn sweep_all_nodes(&mut self) {
+    /// schedule. First lets the deletions finish that those scheduled runs have started, because replicas differ
+    /// while a deletion is in flight.
+    fn sweep_all_nodes(&mut self) -> Result<(), String> {
+        self.wait_for_background_operations()?;
         let until = UnixMillis(true_time_ms(self.env.queue.now()));
         let sweep = |store: &Store| {
             let mut pass = Some(SweepPass::default());
@@ -450,6 +452,7 @@ impl World {
             }
         };
         self.nodes.iter().for_each(|node| node.with_store(sweep));
+        Ok(())
     }
 
     /// Checks invariant 6: all replicas of every key are equal, cell for cell, both in reads of single keys
