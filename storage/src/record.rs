@@ -371,12 +371,21 @@ impl Record {
 
     /// The greatest version of any row in the record; [`Version::ZERO`] if the record has no rows.
     pub fn newest_version(&self) -> Version {
+        self.newest_version_from_base(Version::ZERO)
+    }
+
+    /// Like [`Record::newest_version`], but ignores the counter and sibling cells that the register has
+    /// superseded. Such a cell has no effect, although a stale replica may have written it recently.
+    pub fn newest_effective_version(&self) -> Version {
+        self.newest_version_from_base(self.base())
+    }
+
+    fn newest_version_from_base(&self, base_min: Version) -> Version {
         let newest_register_or_element =
             self.elements().map_or(self.base(), |elements| elements.newest_version().max(self.base()));
-        let counters = self.counters().map(|cell| cell.version);
-        counters
-            .chain(self.all_sibling_cells().map(|cell| cell.version))
-            .fold(newest_register_or_element, Version::max)
+        let counters = self.counters().filter(|cell| cell.base >= base_min).map(|cell| cell.version);
+        let siblings = self.all_sibling_cells().filter(|cell| cell.base >= base_min).map(|cell| cell.version);
+        counters.chain(siblings).fold(newest_register_or_element, Version::max)
     }
 
     /// A 64-bit digest of the newest version of each cell. If two replicas have the same digest for a key,

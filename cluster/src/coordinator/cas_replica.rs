@@ -244,7 +244,9 @@ impl CasCondition {
     fn compare(self, record: &Record) -> Comparison {
         match () {
             () if record.newest_version() == self.version => Comparison::AlreadyStored,
-            () if matches!(self.mode, CasMode::Repeat { .. }) && record.newest_version() > self.version => {
+            () if matches!(self.mode, CasMode::Repeat { .. })
+                && record.newest_effective_version() > self.version =>
+            {
                 Comparison::Obsolete
             }
             () if self.is_newer_than_in_doubt_rmws && record.digest() == self.expected_digest => {

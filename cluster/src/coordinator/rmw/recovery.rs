@@ -151,14 +151,14 @@ impl CasRecoveryOp {
         match (self.phase, result) {
             (Phase::ReadingMajority, Ok(record)) => self.on_majority_read(cx, record),
             (Phase::ReadingMajority, Err(Failure::LargeCollection)) => Action::SetProjection(None),
-            (Phase::ReadingAll, Ok(record)) => self.finish(record.newest_version()),
+            (Phase::ReadingAll, Ok(record)) => self.finish(record.newest_effective_version()),
             (Phase::ReadingAll, Err(_)) => self.read_local(cx),
             _ => Action::Remove,
         }
     }
 
     fn on_majority_read(&mut self, cx: &mut Context<'_>, record: Record) -> Action {
-        let newest_version = record.newest_version();
+        let newest_version = record.newest_effective_version();
         let is_unchanged = record.digest() == self.vote.proposal().expected_digest;
         if newest_version >= self.vote.id.version || !is_unchanged && !may_be_blind_write(&record, cx.key) {
             return self.finish(newest_version);
@@ -181,7 +181,7 @@ impl CasRecoveryOp {
         // The vote protects nothing if this node has lost rows, or if the ring has changed so that it no
         // longer forms a majority with one other replica.
         if self.acceptor_mask(cx) == 0 || !cx.shell.is_complete(cx.key.slot()) {
-            return self.finish(self.record.newest_version());
+            return self.finish(self.record.newest_effective_version());
         }
         self.enter(Phase::ReadingLocal);
         self.ballot = cx.env.new_version_after(cx.now, self.vote.id.version);
@@ -257,7 +257,10 @@ fn may_be_blind_write(record: &Record, key: KeyRef<'_>) -> bool {
     let is_whole = record.elements().is_none_or(|elements| elements.omitted_kinds() == 0);
     is_whole
         && record.register().is_some_and(|register| {
-            record.rows(key).all(|row| row.cell == Cell::Register || row.version < register.version)
+            record.rows(key).all(|row| match row.body {
+                Body::Counter { base, .. } | Body::Siblings { base, .. } => base < register.version,
+                _ => row.cell == Cell::Register || row.version < register.version,
+            })
         })
 }
 
@@ -282,7 +285,9 @@ impl Operation for CasRecoveryOp {
         };
         let is_accepted = matches!(response.body, ResponseBody::Applied | ResponseBody::Superseded { .. });
         match (self.phase, response.body) {
-            (Phase::Proposing, ResponseBody::Superseded { .. }) => self.finish(self.record.newest_version()),
+            (Phase::Proposing, ResponseBody::Superseded { .. }) => {
+                self.finish(self.record.newest_effective_version())
+            }
             (Phase::Canceling | Phase::Proposing, _) if self.awaited_mask & bit(index) != 0 => {
                 self.on_peer_reply(cx, index, is_accepted)
             }

@@ -249,3 +249,20 @@ fn the_tombstone_below_a_large_collection_is_not_mistaken_for_a_blind_deletion()
     run_recovery(&mut harness, &[(2, &projection)]);
     assert_eq!(harness.shell.record, Some(projection));
 }
+
+/// A stale replica has incremented an overwritten value at the level ONE, which leaves the key unchanged.
+#[test]
+fn a_newer_counter_cell_of_an_overwritten_value_does_not_make_a_vote_obsolete() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(2, b"7"));
+    harness.rmw(&Rmw::GetDelete, (QUORUM, QUORUM));
+    let (_, row) = pending_cas(&harness);
+    let record = value(2, b"7").merge(&counter(9, row.newest_version().hlc.0 + 1, version(1), 1));
+    assert!(record.newest_version() > row.newest_version());
+    harness.shell.record = Some(record.clone());
+    reply_with_conflict(&mut harness, 2);
+    harness.disconnect(3);
+    harness.advance_ms(0);
+    harness.reply_as_replica(2, &record);
+    assert_eq!(pending_cas(&harness), (true, row));
+}
