@@ -91,7 +91,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
         let (node, shared) = (Arc::clone(&node), Arc::clone(&shared));
         let (name, on_start): (_, fn(&_)) = match index {
             0 => ("gyre-control".into(), control::start),
-            _ => (format!("gyre-worker-{index}"), |_| ()),
+            _ => (worker::busy::worker_thread_name(index), |_| ()),
         };
         let work =
             move || worker::start(index, node, Connections::new(index, shared), mailbox_receiver, on_start);

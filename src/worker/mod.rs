@@ -7,7 +7,9 @@
 //! and each link and client socket is written once. Batches therefore grow with the load. The common request
 //! path takes no locks and stays on one thread.
 
+mod activity;
 pub mod backpressure;
+pub mod busy;
 pub mod clients;
 pub mod control_plane;
 pub mod disk;

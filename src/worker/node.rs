@@ -26,6 +26,7 @@ use crate::identity::{self, LocalIdentity};
 use crate::peer::table::PeerTable;
 use crate::tls::TlsState;
 use crate::worker::Worker;
+use crate::worker::activity::Activity;
 use crate::worker::control_plane::ControlPlane;
 use crate::worker::locks::NodeKeyLocks;
 use crate::worker::mailbox::Mailbox;
@@ -95,6 +96,8 @@ pub struct Node {
     pub large_row_lock: tokio::sync::Mutex<()>,
     /// Each worker's coordinator statistics, as of its last event-loop iteration.
     pub statistics: Vec<Mutex<Statistics>>,
+    /// The progress of each worker's event loop.
+    pub(super) activity: Vec<Arc<Activity>>,
     /// One mailbox per worker. Index 0 is the control plane's worker.
     pub mailboxes: Vec<Mailbox>,
     /// Wall-clock time of startup.
@@ -186,6 +189,7 @@ impl Node {
             wait_queues: WaitQueues::default(),
             large_row_lock: tokio::sync::Mutex::default(),
             statistics: mailboxes.iter().map(|_| Mutex::default()).collect(),
+            activity: mailboxes.iter().map(|_| Arc::default()).collect(),
             config: ArcSwap::from_pointee(config),
             tls,
             mailboxes,

@@ -14,7 +14,7 @@ use crate::worker::clients::Clients;
 use crate::worker::disk::DISK_THREADS_MAX;
 use crate::worker::mailbox::MailboxTask;
 use crate::worker::node::Node;
-use crate::worker::{TIMER_GRANULARITY, Worker, links};
+use crate::worker::{TIMER_GRANULARITY, Worker, busy, links};
 
 /// Interval at which client connections are checked for timeouts.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +35,10 @@ pub fn start(
     on_start: fn(&Rc<Worker>),
 ) -> std::io::Result<()> {
     let mut builder = runtime::Builder::new_current_thread();
-    builder.enable_all().max_blocking_threads(DISK_THREADS_MAX).thread_name(format!("gyre-disk-{index}"));
+    builder.enable_all().max_blocking_threads(DISK_THREADS_MAX).thread_name(busy::disk_thread_name(index));
+    let activity = node.activity.get(index).expect("the worker belongs to the node");
+    let (parking, unparking) = (Arc::clone(activity), Arc::clone(activity));
+    builder.on_thread_park(move || parking.set_idle()).on_thread_unpark(move || unparking.begin_iteration());
     // Worker 0 runs the control plane.
     if index == 0 {
         builder.on_thread_start(lower_priority);
@@ -89,6 +92,9 @@ async fn run(
     spawn_local(Rc::clone(&worker).run_tick_loop());
     spawn_local(run_timer(Rc::clone(&worker)));
     spawn_local(close_timed_out_connections(Rc::clone(&worker)));
+    if index == 0 {
+        spawn_local(busy::run_watchdog(Rc::clone(&worker)));
+    }
     on_start(&worker);
     worker.clients().start_background_tasks(&worker);
     links::topology_changed(&worker);

@@ -78,6 +78,7 @@ impl Worker {
         self.spawn_disk_io();
         self.flush_sockets();
         self.wake_timer();
+        self.node.activity.get(self.index).inspect(|activity| activity.begin_iteration());
     }
 
     /// Persists an upper bound on all timestamps that this node has assigned, before any of those timestamps

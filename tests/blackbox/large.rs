@@ -123,3 +123,19 @@ fn short_commands_are_not_blocked_while_a_large_value_is_written() {
     });
     assert!(max_latency < Duration::from_secs(1), "{max_latency:?}");
 }
+
+/// Each command keeps the workers of all nodes busy for longer than the timeouts.
+#[test]
+#[cfg(target_os = "linux")]
+fn commands_that_compute_for_longer_than_the_timeouts_succeed() {
+    let _guard = run_exclusively();
+    let cluster = Cluster::start_with(3, &["--request-timeout-ms", "1000", "--stall-timeout-ms", "500"]);
+    let members = Vec::from_iter((0..500_000).map(|number| number.to_string()));
+    let pairs = members.iter().flat_map(|member| [member.as_bytes(); 2]);
+    let zadd = Vec::from_iter([&b"ZADD"[..], b"source"].into_iter().chain(pairs));
+    let commands: [&[&[u8]]; 3] =
+        [&zadd, &[b"ZUNIONSTORE", b"copy", b"1", b"source"], &[b"ZREMRANGEBYRANK", b"copy", b"0", b"-1"]];
+    for (node, command) in commands.into_iter().enumerate() {
+        assert_eq!(cluster.client(node).call(command), Reply::Integer(500_000), "command {node}");
+    }
+}

@@ -88,6 +88,7 @@ pub use locks::{LockRequest, LockResult, LockedKey, WaitPolicy};
 pub use scan::PREFIX_END;
 pub use shell::{CompletionTag, LinkId, OpId, PeerReplyKind, ReadMode, Shell, Tag};
 pub use statistics::{OperationClass, OutcomeCounts, Statistics};
+pub use timers::BUSY_TIME_MAX;
 pub use transaction::TransactionTable;
 
 use context::CoordinatorState;
@@ -330,6 +331,15 @@ impl Coordinator {
         {
             (in_flight.deadline, in_flight.needs_new_timer) = (deadline, true);
         }
+    }
+
+    /// Reports that `node`, which may be this node, is making progress on a large command. Any operation may
+    /// be waiting for that command, directly or through a lock, so none times out within the next half of the
+    /// request timeout. No deadline is postponed by more than [`BUSY_TIME_MAX`] in total. Operations still
+    /// stop waiting for peers that are unresponsive.
+    pub fn on_busy(&mut self, now: Now, node: NodeId) {
+        self.env.timers.suspended_until = now.mono + self.env.config.request_timeout / 2;
+        self.env.postpone_recoveries(now, node);
     }
 
     /// Times out the operations whose deadline has passed, hedges slow reads (sends them to one more

@@ -10,6 +10,9 @@ use crate::time::MonoMicros;
 /// it checks its state without having received a reply.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How long operations wait for a [busy](super::Coordinator::on_busy) node, in addition to their timeouts.
+pub const BUSY_TIME_MAX: Duration = Duration::from_secs(60);
+
 /// The reason why a timer has fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimerKind {
@@ -42,6 +45,8 @@ pub(crate) struct Timers {
     /// The deadlines of key scans (one for each page of results), and of the second phase of `FLUSHDB`, in
     /// which all members store the version up to which rows count as deleted.
     pub(crate) scans: Deadlines,
+    /// Until this time, a deadline fires only once it is overdue by [`BUSY_TIME_MAX`].
+    pub(crate) suspended_until: MonoMicros,
 }
 
 /// The operations that share one `timeout`, in the order of their start times.
@@ -78,6 +83,7 @@ impl Timers {
             requests: Deadlines::with_timeout(timeout),
             forwards: Deadlines::with_timeout(timeout + timeout / 4),
             scans: Deadlines::with_timeout(scan_timeout),
+            suspended_until: MonoMicros::default(),
         }
     }
 
@@ -88,12 +94,13 @@ impl Timers {
         now: MonoMicros,
         is_in_flight: impl Fn(OpId) -> bool,
     ) -> Option<(OpId, TimerKind)> {
+        let grace = if now < self.suspended_until { BUSY_TIME_MAX } else { Duration::ZERO };
         for (queue, delay, kind) in [
             (&mut self.hedges, Duration::ZERO, TimerKind::HedgeOrPoll),
             (&mut self.polls, POLL_INTERVAL, TimerKind::HedgeOrPoll),
-            (&mut self.requests.start_times, self.requests.timeout, TimerKind::Deadline),
-            (&mut self.forwards.start_times, self.forwards.timeout, TimerKind::Deadline),
-            (&mut self.scans.start_times, self.scans.timeout, TimerKind::Deadline),
+            (&mut self.requests.start_times, self.requests.timeout + grace, TimerKind::Deadline),
+            (&mut self.forwards.start_times, self.forwards.timeout + grace, TimerKind::Deadline),
+            (&mut self.scans.start_times, self.scans.timeout + grace, TimerKind::Deadline),
         ] {
             while let Some(&(at, op)) = queue.front() {
                 let is_op_in_flight = is_in_flight(op);
@@ -115,6 +122,7 @@ impl Timers {
         let polls = self.polls.front().map(|&(at, _)| at + POLL_INTERVAL);
         let deadlines =
             self.deadlines().filter_map(|queue| Some(queue.start_times.front()?.0 + queue.timeout));
+        let deadlines = deadlines.map(|at| self.suspended_until.clamp(at, at + BUSY_TIME_MAX));
         hedges.into_iter().chain(polls).chain(deadlines).min()
     }
 

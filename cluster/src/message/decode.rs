@@ -163,6 +163,7 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
             key_hashes: read_key_hashes(reader)?,
         },
         kind::FAILOVER => Message::Failover { key_hash: reader.u64()?, requested_at: Hlc(reader.u64()?) },
+        kind::BUSY => Message::Busy { workers: reader.list(u16::MAX.into(), Reader::u16)? },
         kind::CLOSING => Message::Closing,
         kind::IN_PROGRESS => Message::InProgress { request: read_request(reader)? },
         kind::ROUTING_EPOCH => Message::RoutingEpoch { epoch: reader.u64()? },

@@ -137,6 +137,11 @@ impl Message<'_> {
                 put_u64(out, sent_at.0);
                 key_hashes.iter().for_each(|key_hash| put_u64(out, *key_hash));
             }
+            Message::Busy { workers } => {
+                out.push(kind::BUSY);
+                crate::wire::put_count(out, workers.len());
+                out.extend(workers.iter().flat_map(|worker| worker.to_le_bytes()));
+            }
             Message::Closing => out.push(kind::CLOSING),
             Message::InProgress { request } => put_header(out, kind::IN_PROGRESS, *request),
             Message::Failed { request, reason } => put_failed(out, *request, *reason),

@@ -51,3 +51,4 @@ pub(crate) const RPC: u8 = 50;
 pub(crate) const RPC_REPLY: u8 = 51;
 pub(crate) const RUN_TRANSACTION: u8 = 52;
 pub(crate) const DIGEST_WITH_DELETIONS: u8 = 53;
+pub(crate) const BUSY: u8 = 54;

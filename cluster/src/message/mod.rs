@@ -58,6 +58,7 @@
 //! | 51 | RpcReply | request, reply |
 //! | 52 | RunTransaction | request, commands |
 //! | 53 | Digest with [`DigestScope::WithDeletions`] | as for kind 4 |
+//! | 54 | Busy | list of worker indexes |
 //!
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, if a read needs only some
 //! elements of a collection, the IDs of those elements. Kind numbers are never reused. During a rolling
@@ -370,6 +371,9 @@ pub enum Message<'a> {
     /// The sender is closing this link gracefully. It has not started, and never will start, any
     /// [`Message::Rmw`] that it has not answered yet.
     Closing,
+    /// The sender is making progress on a large command, which keeps these of its workers from answering
+    /// pings. The list is empty if only its store is busy. Not answered.
+    Busy { workers: Vec<u16> },
     /// The outcome of an RMW.
     RmwResult {
         request: RequestId,

@@ -183,6 +183,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
             key_hashes: vec![*number; usize::from(*db % 3)],
         },
         14 if *flag => Message::Failover { key_hash: *number, requested_at: Hlc(*id) },
+        15 if *flag && expiry.is_none() => Message::Busy { workers: vec![1, u16::from(*db)] },
         15 if *flag => Message::Closing,
         14 => Message::Failed { request, reason: Reason::Timeout { needed: 2, acked: *db } },
         15 if key.key.is_empty() => Message::Failed { request, reason: Reason::Busy },

@@ -295,6 +295,7 @@ fn process_message(
     }
     match message {
         Ok(Message::Topology { bytes }) => tick.node.merge_topology(from, bytes),
+        Ok(Message::Busy { workers }) => on_peer_busy(tick, RemoteEnd::of(peer), workers),
         Ok(Message::Closing) => {
             if tick.shell.outboxes.has_outbound_link_to(RemoteEnd::of(peer)) {
                 tick.core.peer_closing(tick.shell, tick.now, from);
@@ -341,6 +342,20 @@ fn process_message(
         Err(error) => return Err(error.to_string()),
     }
     Ok(())
+}
+
+/// Makes all workers keep waiting for the node of `sender`, and counts its report as progress on the links to
+/// its `busy_workers`.
+fn on_peer_busy(tick: &Tick<'_>, sender: RemoteEnd, busy_workers: Vec<u16>) {
+    tick.node.on_every_worker(move |worker| {
+        worker.step(|tick| {
+            let mut remote_ends = busy_workers.iter().map(|&worker| RemoteEnd { worker, ..sender });
+            if remote_ends.any(|remote_end| tick.shell.outboxes.record_progress(remote_end, tick.now.mono)) {
+                tick.core.on_peer_activity(sender.node);
+            }
+            tick.core.on_busy(tick.now, sender.node);
+        });
+    });
 }
 
 fn is_for_control_plane(message: &Message<'_>) -> bool {

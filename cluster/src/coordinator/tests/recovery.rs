@@ -2,6 +2,7 @@
 //! transaction by running Paxos to decide whether the transaction commits or aborts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use gyre_storage::{Hlc, KeyRef, Record, Store, Version};
 
@@ -464,4 +465,19 @@ fn a_prepare_request_to_an_unresponsive_node_is_canceled_after_the_commit() {
     );
     harness.commit_batch();
     assert!(matches!(harness.pending_requests(3)[..], [_, (_, Message::Cancel { .. })]));
+}
+
+#[test]
+fn recovery_waits_for_a_busy_member_unless_the_coordinator_has_failed() {
+    for (busy_node, has_coordinator_failed, expects_recovery) in
+        [(3, false, false), (9, false, true), (3, true, true)]
+    {
+        let mut harness = Harness::new();
+        harness.prepare_keys(Hlc::from_millis(harness.now.wall.0).0, &[&harness.key.clone()]);
+        if has_coordinator_failed {
+            harness.disconnect(2);
+        }
+        harness.run_while_busy(busy_node, Duration::from_secs(10));
+        assert_eq!(!harness.pending_requests(3).is_empty(), expects_recovery);
+    }
 }

@@ -7,6 +7,7 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 
 use super::rmw::SET_NX;
 use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, unavailable, value, version};
+use crate::coordinator::BUSY_TIME_MAX;
 use crate::coordinator::peers::IDLE_CHECK_INTERVAL;
 use crate::message::{Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
@@ -37,6 +38,15 @@ impl Harness {
     pub(super) fn run_for(&mut self, duration: Duration) {
         let end = self.now.mono + duration;
         while self.now.mono < end {
+            self.advance_ms(TICK_MS);
+        }
+    }
+
+    /// Like `run_for`, while `node` keeps reporting that it is busy.
+    pub(super) fn run_while_busy(&mut self, node: u64, duration: Duration) {
+        let end = self.now.mono + duration;
+        while self.now.mono < end {
+            self.core.on_busy(self.now, NodeId(node));
             self.advance_ms(TICK_MS);
         }
     }
@@ -340,4 +350,31 @@ fn a_conflicting_rmw_is_retried_if_only_the_primarys_link_to_its_forwarder_has_s
     harness.receive_forwarded_rmw(2, APPEND, (QUORUM, QUORUM));
     harness.reply(3, |_, request| Message::Conflict { request });
     assert_eq!((harness.responses(), harness.pending_requests(3).len()), (vec![], 1));
+}
+
+#[test]
+fn timeouts_are_postponed_for_a_limited_time_while_a_node_is_busy() {
+    for busy_time in [Duration::from_secs(10), BUSY_TIME_MAX] {
+        let mut harness = Harness::new();
+        let tag = harness.set(b"v", QUORUM);
+        harness.commit_batch();
+        harness.run_while_busy(2, busy_time);
+        assert!(harness.is_pending(tag));
+        if busy_time == BUSY_TIME_MAX {
+            harness.run_while_busy(2, Duration::from_secs(2));
+        } else {
+            harness.run_for(Duration::from_secs(1));
+        }
+        assert_eq!(harness.outcome(tag), timeout(2, 1));
+    }
+}
+
+#[test]
+fn a_busy_node_does_not_make_operations_wait_for_unresponsive_peers() {
+    let mut harness = Harness::new();
+    let tag = harness.set(b"v", QUORUM);
+    harness.commit_batch();
+    harness.stall_links([2, 3]);
+    harness.run_while_busy(1, STALL_TIMEOUT + CHECK_DELAY_MAX);
+    assert_eq!(harness.outcome(tag), timeout(2, 1));
 }

@@ -22,6 +22,7 @@ use crate::coordinator::context::{Context, CoordinatorState};
 use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::Shell;
+use crate::coordinator::timers::BUSY_TIME_MAX;
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::ring::bit;
@@ -46,7 +47,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 /// How long recovery waits for an unreachable node before it continues without that node. This applies only
 /// to an acceptor that is being removed from the ring, and to a coordinator that is not in the ring.
-const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The round number of the requests of Paxos phase 1. A *round number* is embedded in each request ID, so
 /// that a reply can be matched to the step that sent the request.
@@ -83,6 +84,22 @@ impl CoordinatorState {
             entry.recovery.recover_at = entry.recovery.recover_at.min(now + delay);
         }
         self.schedule_recovery_check(now);
+    }
+
+    /// Restarts the timeouts of the transactions that may be unfinished only because `busy_node` is slow.
+    /// Recovery would abort them.
+    pub(in crate::coordinator) fn postpone_recoveries(&self, now: Now, busy_node: NodeId) {
+        let restarted = self.new_recovery_state(now.mono, 0);
+        for (id, Entry { members, recovery, .. }) in &mut self.config.transactions.lock().entries {
+            if recovery.attempts == 0
+                && Duration::from_millis(now.wall.0.saturating_sub(id.0.hlc.millis())) < BUSY_TIME_MAX
+                && members.nodes.contains(&busy_node)
+                && members.nodes.iter().all(|&node| self.is_reachable(node))
+            {
+                recovery.recover_at = recovery.recover_at.max(restarted.recover_at);
+                recovery.in_doubt_at = recovery.in_doubt_at.max(restarted.in_doubt_at);
+            }
+        }
     }
 
     fn is_reachable(&self, node: NodeId) -> bool {

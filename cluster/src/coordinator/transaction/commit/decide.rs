@@ -12,6 +12,7 @@ use super::{CommitOp, DECIDE_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Response, ResponseBody};
 use crate::coordinator::transaction::participant::Requester;
+use crate::coordinator::transaction::recovery::DEPARTURE_TIMEOUT;
 use crate::coordinator::transaction::table::{Entry, HeldIntent};
 use crate::level::{Consistency, QuorumStatus};
 use crate::message::{Message, Reason};
@@ -320,7 +321,9 @@ impl CommitOp {
             return Action::Finish(Outcome::Committed);
         }
         let Some(members) = &self.members else { return self.begin_apply(cx) };
-        if cx.now.mono > self.earliest_deadline + cx.env.config.request_timeout {
+        // The deadline may be postponed for a busy node, but by much less than recovery waits for this node.
+        let deadline = self.earliest_deadline + cx.env.config.request_timeout;
+        if cx.now.mono > cx.env.timers.suspended_until.clamp(deadline, deadline + DEPARTURE_TIMEOUT / 2) {
             // The deadline has passed although its timer has not fired, so this process must have been
             // paused. In the meantime, another node may have aborted the transaction and deleted the Paxos
             // records without waiting for this node. Proposing *commit* now could contradict that abort.
