@@ -12,7 +12,6 @@ use crate::error::{CommandError, CommandResult};
 use crate::glob::Matcher;
 use crate::key_view::KeyView;
 use crate::options::parse_cursor;
-use crate::score;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -54,7 +53,9 @@ fn sscan(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: returns members and their scores.
 fn zscan(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
+    scan(key, ElementKind::SortedSet, args, |member| {
+        Some(gyre_protocol::double::format(member.score()).into_bytes())
+    })
 }
 
 /// Implements `HSCAN`, `SSCAN` and `ZSCAN`. `value_of` returns the value that follows an element's name in

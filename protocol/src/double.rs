@@ -15,7 +15,8 @@ pub fn format(value: f64) -> String {
         return if value > 0.0 { "inf" } else { "-inf" }.to_owned();
     }
     if value != 0.0 && value.abs() <= INTEGER_MAGNITUDE_MAX && value.fract() == 0.0 {
-        return format!("{value:.0}");
+        #[expect(clippy::cast_possible_truncation, reason = "the value is a whole number within the range")]
+        return itoa::Buffer::new().format(value as i64).to_owned();
     }
     let sign = if value.is_sign_negative() { "-" } else { "" };
     if value == 0.0 {
@@ -83,6 +84,9 @@ mod tests {
             (f64::NAN, "nan"),
         ] {
             assert_eq!(format(value), text);
+        }
+        for text in include_str!("testdata/scores.txt").lines().filter(|line| !line.starts_with('#')) {
+            assert_eq!(format(text.parse().unwrap()), text);
         }
     }
 
