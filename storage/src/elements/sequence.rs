@@ -86,12 +86,13 @@ impl<'k, T: Item> Search<'k, T> {
         let (mut low, mut high, mut step) = (0, len, 1);
         let mut index = usize::try_from(guess).unwrap_or(len).min(len.saturating_sub(1));
         while low < high {
+            // Once the steps have passed the partition point, this becomes a binary search.
             if is_before(index) {
                 low = index + 1;
-                index = (index + step).min(high.saturating_sub(1));
+                index = (index + step).min(low.midpoint(high));
             } else {
                 high = index;
-                index = index.saturating_sub(step).max(low);
+                index = index.saturating_sub(step).max(low.midpoint(high));
             }
             step *= 2;
         }
@@ -454,6 +455,19 @@ mod tests {
         assert_eq!((sequence.nth(middle), sequence.nth(items.len())), (items.get(middle), None));
         for (rank, item) in items.iter().enumerate() {
             assert_eq!((sequence.get(&item.0), sequence.rank(&item.0)), (Some(item), rank));
+        }
+    }
+
+    #[test]
+    fn a_search_needs_logarithmically_many_probes_even_if_its_guess_is_wrong() {
+        for (key, target) in (0..=NODE_ENTRIES_MAX).flat_map(|target| [(0, target), (2_600_000, target)]) {
+            let probes = std::cell::Cell::new(0);
+            let found = Search::<(usize, usize)>::new(&key).partition_point(NODE_ENTRIES_MAX, |index| {
+                probes.update(|count| count + 1);
+                index < target
+            });
+            assert_eq!(found, target);
+            assert!(probes.get() <= 2 * NODE_ENTRIES_MAX.ilog2() + 2, "{probes:?} probes for {target}");
         }
     }
 
