@@ -426,7 +426,7 @@ impl KeyView {
     /// Counts the members of a sorted set for which `is_before(score, name)` is true, by binary search. As
     /// with `slice::partition_point`, those members must precede all others in order of score and name.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
-        self.elements.with_changes().score_rank(is_before)
+        self.elements.score_rank(is_before)
     }
 
     /// Adds an element at one end of a list.

@@ -31,7 +31,7 @@ pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
 use element::ScoredMember;
-pub use element::{Element, encode_score};
+pub use element::{Element, ScoreIndex, encode_score};
 pub use id::{ElementId, ElementKind};
 pub(crate) use patch::take_content;
 pub use patch::{Patch, PatchedElement};
@@ -57,7 +57,7 @@ pub struct Elements {
     tombstones: Sequence<(ElementId, Version)>,
     /// The members of a sorted set, ordered by score. This *score index* is built when the set grows large,
     /// or on first use.
-    by_score: OnceLock<Sequence<ScoredMember>>,
+    by_score: OnceLock<ScoreIndex>,
     /// Whether a *bulk load* is in progress, in which many elements are added one after another. If so, the
     /// score index is not built until the load ends.
     is_bulk_loading: bool,
@@ -220,7 +220,7 @@ impl Elements {
             return;
         }
         if let Some(by_score) = self.by_score.get_mut() {
-            by_score.put(ScoredMember(element));
+            by_score.insert(element);
         } else if !self.is_bulk_loading && self.len(ElementKind::SortedSet) >= SCORE_INDEX_MEMBERS_MIN {
             self.score_index();
         }
@@ -246,7 +246,7 @@ impl Elements {
         if removed_element.id.kind == ElementKind::SortedSet
             && let Some(by_score) = self.by_score.get_mut()
         {
-            by_score.remove(&ScoredMember(removed_element));
+            by_score.remove(removed_element);
         }
     }
 
@@ -453,7 +453,7 @@ impl Elements {
 
     /// The sorted set member at zero-based `rank`, ordered by score and name.
     pub fn nth_by_score(&self, rank: usize) -> Option<&Element> {
-        self.score_index().nth(rank).map(|ScoredMember(member)| member)
+        self.score_index().0.nth(rank).map(|ScoredMember(member)| member)
     }
 
     /// The elements of `kind` in ID order, starting at `rank`.
@@ -469,16 +469,16 @@ impl Elements {
 
     /// The sorted set members ordered by score and name, starting at `rank`.
     pub fn members_from_rank(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
-        self.score_index().iter_from(rank).map(|ScoredMember(member)| member)
+        self.score_index().0.iter_from(rank).map(|ScoredMember(member)| member)
     }
 
-    fn score_index(&self) -> &Sequence<ScoredMember> {
+    fn score_index(&self) -> &ScoreIndex {
         self.by_score.get_or_init(|| {
             let members = self.iter(ElementKind::SortedSet, 0).cloned().map(ScoredMember);
             let mut members: Vec<(u64, ScoredMember)> =
                 members.map(|member| (member.interpolation_key(), member)).collect();
             members.sort_unstable();
-            members.into_iter().map(|(_, member)| member).collect()
+            ScoreIndex(members.into_iter().map(|(_, member)| member).collect())
         })
     }
 
@@ -501,7 +501,7 @@ impl Elements {
     /// The rank of the first sorted set member, in the order of score and name, for which `is_before` returns
     /// false.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
-        self.score_index().partition_point(|ScoredMember(member)| is_before(member.score(), member.name()))
+        self.score_index().rank(is_before)
     }
 
     /// All rows, in the form that [`Elements::put`] accepts.

@@ -43,7 +43,7 @@ pub use disk_space::DiskStats;
 pub use elements::{
     BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, Element, ElementId,
     ElementKind, Elements, LIST_MIDDLE, ListSide, ObservedWrites, Patch, PatchedElement, RANK_SHIFT,
-    SHARED_RANK, StreamTrim, WriteOrigin, encode_score, outer_position,
+    SHARED_RANK, ScoreIndex, StreamTrim, WriteOrigin, encode_score, outer_position,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;

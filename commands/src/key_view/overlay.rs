@@ -2,13 +2,13 @@
 //!
 //! The key's original elements are shared with other readers of the key, and are copied on write, so applying
 //! the changes to them is expensive. The changes are therefore kept in a separate map, which suffices for
-//! lookups by ID, for counts and for most pops. A *merged* copy, with the changes applied, is built only when
+//! lookups by ID, for counts, ranks and most pops. A *merged* copy, with the changes applied, is built only when
 //! an operation needs the elements in order.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use gyre_storage::{Element, ElementId, ElementKind, Elements, LIST_MIDDLE, ListSide};
+use gyre_storage::{Element, ElementId, ElementKind, Elements, LIST_MIDDLE, ListSide, ScoreIndex};
 
 use super::{End, UNCOMMITTED};
 
@@ -30,12 +30,28 @@ pub(super) struct Overlay {
     outermost_position: BTreeMap<End, Option<u64>>,
     /// `original` with the changes applied. It is built on first use, and kept up to date afterward.
     merged: OnceCell<Elements>,
+    /// The changes to a sorted set. Built on first use, and kept up to date afterward.
+    score_changes: OnceCell<ScoreChanges>,
     /// One entry for each side of a list: the left side is below [`LIST_MIDDLE`], and the right side is above
     /// it. An entry holds the positions that limit how far a *trim watermark* can advance on that side. (A
     /// trim watermark records that elements up to a position were removed, so that they need no tombstones.)
     /// Each entry is computed once and never updated, so the overlay must not be changed after the first call
     /// to [`Overlay::trim_watermark_for`].
     list_sides: [OnceCell<ListSide>; 2],
+}
+
+/// The members that differ from those of the original sorted set. A member with a new score is in both indexes.
+#[derive(Clone, Debug, Default)]
+struct ScoreChanges {
+    added: ScoreIndex,
+    removed: ScoreIndex,
+}
+
+impl ScoreChanges {
+    fn record(&mut self, original: Option<&Element>, new: Option<&Element>) {
+        original.into_iter().for_each(|member| self.removed.insert(member.clone()));
+        new.into_iter().for_each(|member| self.added.insert(member.clone()));
+    }
 }
 
 impl Overlay {
@@ -48,6 +64,7 @@ impl Overlay {
             removed_from_end: BTreeMap::new(),
             outermost_position: BTreeMap::new(),
             merged: OnceCell::new(),
+            score_changes: OnceCell::new(),
             list_sides: [OnceCell::new(), OnceCell::new()],
         }
     }
@@ -99,7 +116,25 @@ impl Overlay {
         if let Some(merged) = self.merged.get_mut() {
             merged.overwrite(id, UNCOMMITTED, element.as_ref());
         }
+        if let Some(changes) = self.score_changes.get_mut().filter(|_| id.kind == ElementKind::SortedSet) {
+            if let Some(Some(previous)) = self.changed.get(&id) {
+                changes.added.remove(previous.clone());
+            }
+            changes.record(self.original.get(id), element.as_ref());
+        }
         self.changed.insert(id, element);
+    }
+
+    /// Like [`Elements::score_rank`], with the changes applied.
+    pub(super) fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
+        let ScoreChanges { added, removed } = self.score_changes.get_or_init(|| {
+            let mut changes = ScoreChanges::default();
+            for (id, element) in self.changed().filter(|(id, _)| id.kind == ElementKind::SortedSet) {
+                changes.record(self.original.get(id), element);
+            }
+            changes
+        });
+        self.original.score_rank(&is_before) + added.rank(&is_before) - removed.rank(&is_before)
     }
 
     /// Number of elements of `kind`.

@@ -209,3 +209,27 @@ fn repeated_inserts_at_one_position_relabel_few_elements() {
         assert!(rows_written < 5_000 * 20, "{name}: {rows_written} rows");
     }
 }
+
+proptest! {
+    #[test]
+    fn ranks_in_a_sorted_set_reflect_uncommitted_changes(steps in prop::collection::vec((0..8, 0..9_u8, 0..4_u8), 0..200)) {
+        let (mut elements, mut model) = (Elements::default(), BTreeMap::new());
+        let mut view = key_view(elements.clone(), 1, 1);
+        for (clock, (action, name, score)) in (1..).zip(steps) {
+            let score = f64::from(score);
+            match action {
+                0 => {
+                    commit(view, &mut elements, clock);
+                    view = key_view(elements.clone(), 1, 1);
+                }
+                1 | 2 => assert_eq!(view.remove(ElementKind::SortedSet, &[name]), model.remove(&name).is_some()),
+                3..6 => assert_eq!(view.set_score(&[name], score), model.insert(name, score).is_none()),
+                _ => {
+                    let is_before = |other_score, other_name: &[u8]| (other_score, other_name[0]) < (score, name);
+                    let expected = model.iter().filter(|(name, score)| is_before(**score, &[**name])).count();
+                    assert_eq!(view.score_rank(is_before), expected);
+                }
+            }
+        }
+    }
+}

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::ElementId;
-use super::sequence::{Item, Key};
+use super::sequence::{Item, Key, Sequence};
 use super::small_bytes::SmallBytes;
 use crate::varint;
 use crate::version::Version;
@@ -91,6 +91,26 @@ pub fn encode_score(score: f64) -> u64 {
 /// The inverse of [`encode_score`].
 pub(super) fn decode_score(encoded_score: u64) -> f64 {
     f64::from_bits(if encoded_score >> 63 == 1 { encoded_score & !(1 << 63) } else { !encoded_score })
+}
+
+/// Sorted set members, ordered by score and then by name. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct ScoreIndex(pub(super) Sequence<ScoredMember>);
+
+impl ScoreIndex {
+    pub fn insert(&mut self, member: Element) {
+        self.0.put(ScoredMember(member));
+    }
+
+    /// Removes the member that has the score and the name of `member`.
+    pub fn remove(&mut self, member: Element) {
+        self.0.remove(&ScoredMember(member));
+    }
+
+    /// Counts the members for which `is_before(score, name)` is true. They must precede all other members.
+    pub fn rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
+        self.0.partition_point(|ScoredMember(member)| is_before(member.score(), member.name()))
+    }
 }
 
 /// A sorted set member, ordered by score, then by name.
