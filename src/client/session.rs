@@ -45,7 +45,8 @@ const PREFETCH_BYTES_MAX: usize = 4 << 10;
 pub enum Dispatch {
     /// The request was consumed: it has been started, queued for EXEC, or replied to at once.
     Handled,
-    /// The request cannot start until earlier commands of this connection have completed.
+    /// The request cannot start until earlier commands of this connection have completed, or until the
+    /// condition that the dispatcher has stored in `Session::waiting_for` has ended.
     MustWait,
 }
 
@@ -94,7 +95,7 @@ impl Session {
                     }
                     Dispatch::MustWait => {
                         self.parsed_request_bytes = Some(consumed);
-                        self.waiting_for = Some(WaitingFor::Commands);
+                        self.waiting_for.get_or_insert(WaitingFor::Commands);
                     }
                 },
                 Ok(Parsed::Empty { consumed }) => buffer.advance(consumed),
@@ -141,7 +142,7 @@ impl Session {
             // Let messages to peers refer to the request's buffer instead of copying from it.
             tick.shell.outboxes.shared_buffers.register(request.clone());
             if let Dispatch::MustWait = self.dispatch_monitored(parser.args(&request), tick) {
-                self.waiting_for = Some(WaitingFor::Commands);
+                self.waiting_for.get_or_insert(WaitingFor::Commands);
             }
             tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
@@ -201,6 +202,12 @@ impl Session {
         if self.settings.multi.is_some() && !command.has(Traits::SKIPS_MULTI_QUEUE) {
             return self.queue(command, args, tick);
         }
+        if !command.flags.contains(Flags::READONLY)
+            && tick.core.is_write_paused(tick.now.mono, || self.key_hashes(command, args))
+        {
+            self.waiting_for = Some(WaitingFor::Backpressure);
+            return Dispatch::MustWait;
+        }
         // A write that can wake another client, such as `LPUSH`, waits for earlier writes.
         if command.has(Traits::SIGNALS)
             && !self.pipeline.may_signal(command, KeyRef::new(self.settings.db, args.arg(1)).hash64())
@@ -227,6 +234,15 @@ impl Session {
             },
             Err(error) => self.reply_now(command, args, &error.into(), tick),
         }
+    }
+
+    /// The hashes of the keys that `command` names, or that the queued commands name if it is `EXEC`.
+    #[cold]
+    fn key_hashes(&self, command: &CommandSpec, args: Args<'_>) -> Vec<u64> {
+        let named = command.keys(args).map(|(index, _)| KeyRef::new(self.settings.db, args.arg(index)));
+        let queued =
+            self.queue.transaction.keys(self.settings.db).filter(|_| command.is(ServerCommand::Exec));
+        named.chain(queued).map(|key| key.hash64()).collect()
     }
 
     /// Publishes a message. Spawns a task only if the message cannot be

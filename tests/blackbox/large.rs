@@ -139,3 +139,29 @@ fn commands_that_compute_for_longer_than_the_timeouts_succeed() {
         assert_eq!(cluster.client(node).call(command), Reply::Integer(500_000), "command {node}");
     }
 }
+
+#[test]
+fn large_and_slow_transactions_succeed_while_one_of_their_keys_is_overwritten_constantly() {
+    let _guard = run_exclusively();
+    let cluster = &Cluster::start_with(3, TIMEOUT_FLAGS);
+    let names = Vec::from_iter((0..20_000).map(|number| format!("key{number}")));
+    let keys = names.iter().map(String::as_bytes).chain([&b"hot"[..]]);
+    let script = b"redis.call('GET', KEYS[1]) for _ = 1, 3e7 do end redis.call('SET', KEYS[1], 1)";
+    let commands: [Vec<&[u8]>; 3] = [
+        [&b"MGET"[..]].into_iter().chain(keys.clone()).collect(),
+        [&b"MSET"[..]].into_iter().chain(keys.flat_map(|key| [key; 2])).collect(),
+        vec![b"EVAL", script, b"1", b"hot"],
+    ];
+    thread::scope(|scope| {
+        let transactions = scope.spawn(|| {
+            for (node, command) in commands.iter().enumerate() {
+                let reply = cluster.client(node).call(command);
+                assert!(!matches!(reply, Reply::Error(_)), "command {node}: {reply:?}");
+            }
+        });
+        let mut writer = cluster.client(1);
+        while !transactions.is_finished() {
+            assert_eq!(writer.call(&[b"SET", b"hot", b"0"]), Reply::ok());
+        }
+    });
+}

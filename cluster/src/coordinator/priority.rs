@@ -14,6 +14,9 @@
 //! its claim therefore applies backpressure: all nodes briefly delay their replies to the blind writes of its
 //! keys.
 //!
+//! Those delays are too short for a large or slow transaction. As a last resort, it *pauses* the writers of
+//! its keys: no node starts a client's write to them until the transaction has ended.
+//!
 //! Claims affect only latency, never correctness. They cannot cause a deadlock, because an operation releases
 //! its key locks before it yields to a claim. A claim expires after the stall timeout unless it is renewed,
 //! in case the message that releases it is lost.
@@ -22,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::{Hlc, Version};
 
+use super::Coordinator;
 use super::context::{Context, CoordinatorState};
 use crate::message::Message;
 use crate::node::NodeId;
@@ -32,6 +36,18 @@ use crate::time::MonoMicros;
 const FAILURES_BEFORE_BACKPRESSURE: u32 = 3;
 /// The maximum number of keys in a claim. A claim of this size fits in one frame of the peer protocol.
 const CLAIMED_KEYS_MAX: usize = 16_384;
+
+/// A transaction with more keys than this pauses the writers of all keys.
+const PAUSED_KEYS_MAX: usize = CLAIMED_KEYS_MAX / 4;
+/// The ID that every pause claims, so that a write usually needs only one lookup.
+const ANY_PAUSE_ID: u64 = 0;
+/// The ID that pauses the writers of all keys.
+const FULL_PAUSE_ID: u64 = 1;
+
+/// The ID that pauses the writers of the keys that hash to `key_hash`.
+const fn pause_id(key_hash: u64) -> u64 {
+    key_hash ^ 2
+}
 
 /// The ID that an operation claims, as if it were a key hash, to delay the replies to blind writes of the
 /// keys that hash to `key_hash`.
@@ -49,6 +65,9 @@ pub(super) struct Priority {
     /// another operation.
     pub(super) failure_count: u32,
     claimed_on: Vec<NodeId>,
+    claimed_at: MonoMicros,
+    /// The IDs that are claimed on all nodes to pause writers.
+    pause_ids: Vec<u64>,
 }
 
 impl Priority {
@@ -70,9 +89,12 @@ impl Priority {
         if self.failure_count >= FAILURES_BEFORE_BACKPRESSURE {
             let ids: BTreeSet<u64> = keys_by_node.values().flatten().copied().map(backpressure_id).collect();
             for &node in cx.env.peers.live.iter().chain([&cx.env.config.node]) {
-                keys_by_node.entry(node).or_default().extend(&ids);
+                let claimed_ids = keys_by_node.entry(node).or_default();
+                claimed_ids.splice(..0, self.pause_ids.iter().copied());
+                claimed_ids.extend(&ids);
             }
         }
+        self.claimed_at = cx.now.mono;
         let sent_at = cx.env.new_version(cx.now).hlc;
         for (node, mut key_hashes) in keys_by_node {
             key_hashes.truncate(CLAIMED_KEYS_MAX);
@@ -87,11 +109,45 @@ impl Priority {
         }
     }
 
+    /// Makes later claims pause the writers of `key_hashes`, if backpressure has already failed to help.
+    pub(super) fn escalate_to_pause(&mut self, key_hashes: impl ExactSizeIterator<Item = u64>) {
+        if self.failure_count > FAILURES_BEFORE_BACKPRESSURE {
+            self.pause_ids = if key_hashes.len() > PAUSED_KEYS_MAX {
+                vec![ANY_PAUSE_ID, FULL_PAUSE_ID]
+            } else {
+                key_hashes.map(pause_id).chain([ANY_PAUSE_ID]).collect()
+            };
+        }
+    }
+
+    /// Renews the pause if it is about to expire. Returns whether there is one. The rest of the claim is
+    /// dropped, because it would make the younger transactions that are already in progress fail.
+    pub(super) fn renew_pause(&mut self, cx: &mut Context<'_>) -> bool {
+        let is_pausing = !self.pause_ids.is_empty();
+        if is_pausing && cx.now.mono.since(self.claimed_at) >= cx.env.config.stall_timeout / 2 {
+            self.claim(cx, []);
+        }
+        is_pausing
+    }
+
     /// Releases the claim, if there is one.
     pub(super) fn release(&mut self, cx: &mut Context<'_>) {
+        self.pause_ids.clear();
         if !self.claimed_on.is_empty() {
             self.claim(cx, []);
         }
+    }
+}
+
+impl Coordinator {
+    /// Whether a client's write must not start yet, because a transaction has paused the writers of one of the
+    /// keys whose hashes `key_hashes` returns. The caller must check again periodically.
+    #[inline]
+    pub fn is_write_paused(&self, now: MonoMicros, key_hashes: impl FnOnce() -> Vec<u64>) -> bool {
+        let youngest = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
+        let is_claimed = |id| self.env.must_yield(self.env.timers.expired_until(now), id, youngest);
+        is_claimed(ANY_PAUSE_ID)
+            && key_hashes().into_iter().any(|hash| is_claimed(FULL_PAUSE_ID) || is_claimed(pause_id(hash)))
     }
 }
 

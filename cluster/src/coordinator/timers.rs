@@ -87,6 +87,12 @@ impl Timers {
         }
     }
 
+    /// The latest deadline that counts as passed at `now`. It is `now` unless timeouts are suspended.
+    pub(crate) fn expired_until(&self, now: MonoMicros) -> MonoMicros {
+        let grace_us = if now < self.suspended_until { BUSY_TIME_MAX.as_secs() * 1_000_000 } else { 0 };
+        MonoMicros(now.0.saturating_sub(grace_us))
+    }
+
     /// Removes and returns the next timer that is due at `now`. Also discards the timers of operations that
     /// are no longer in flight.
     pub(crate) fn pop_due(
@@ -94,7 +100,7 @@ impl Timers {
         now: MonoMicros,
         is_in_flight: impl Fn(OpId) -> bool,
     ) -> Option<(OpId, TimerKind)> {
-        let grace = if now < self.suspended_until { BUSY_TIME_MAX } else { Duration::ZERO };
+        let grace = now.since(self.expired_until(now));
         for (queue, delay, kind) in [
             (&mut self.hedges, Duration::ZERO, TimerKind::HedgeOrPoll),
             (&mut self.polls, POLL_INTERVAL, TimerKind::HedgeOrPoll),

@@ -2,6 +2,8 @@
 //! Until the claim is released, younger operations on those keys are rejected or delayed, which prevents
 //! starvation.
 
+use std::time::Duration;
+
 use gyre_storage::{Hlc, KeyRef, Record};
 
 use super::rmw::SET_NX;
@@ -197,4 +199,20 @@ fn a_transaction_on_the_primary_yields_to_a_rejected_rmw_without_a_round_trip() 
     [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &value(1, b"other")));
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.expect_aborted(tag);
+}
+
+#[test]
+fn a_transaction_that_conflicts_despite_backpressure_pauses_the_writers_of_its_keys_until_it_ends() {
+    let mut harness = Harness::new();
+    let key_hash = KeyRef::new(0, harness.key.as_bytes()).hash64();
+    let is_paused = |harness: &Harness, hash| harness.core.is_write_paused(harness.now.mono, || vec![hash]);
+    let retry_id = (0..5).fold(None, |retry_id, _| {
+        assert!(!is_paused(&harness, key_hash));
+        Some(attempt_conflicting_commit(&mut harness, retry_id))
+    });
+    // This is longer than the lifetime of a claim.
+    harness.run_for(Duration::from_millis(1_500));
+    assert!(is_paused(&harness, key_hash) && !is_paused(&harness, !key_hash));
+    harness.commit_transaction(Vec::new(), retry_id);
+    assert!(!is_paused(&harness, key_hash));
 }

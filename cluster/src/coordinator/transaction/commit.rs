@@ -449,7 +449,9 @@ impl Operation for CommitOp {
 
     /// Called periodically while replies are outstanding.
     fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
+        let is_pausing = self.retry.priority.renew_pause(cx);
         match self.phase {
+            Phase::Aborted if is_pausing => {}
             Phase::Aborted => return Action::Wait,
             Phase::Applying(decided_at) => self.handle_stragglers(cx, decided_at),
             _ => {

@@ -261,7 +261,8 @@ impl Coordinator {
                 due_recoveries.extend(self.env.check_entry(shell, now.mono, id, entry));
             }
         }
-        let has_claims = self.env.config.transactions.expire_claims(&mut state, now.mono);
+        let has_claims =
+            self.env.config.transactions.expire_claims(&mut state, self.env.timers.expired_until(now.mono));
         let is_empty = state.entries.is_empty() && state.votes.is_empty() && !has_claims;
         drop(state);
         incomplete_ids.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));

@@ -1,6 +1,8 @@
 //! Runs a simulated client's single-key command outside a transaction. As in the server, its
 //! [`ExecutionPlan`] selects a read, a blind write or a read-modify-write (RMW).
 
+use std::time::Duration;
+
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::Outcome;
 use gyre_commands::rmw::{RmwReply, STRING_BYTES_MAX, key_view};
@@ -14,6 +16,9 @@ use gyre_storage::{KeyRef, Record, UnixMillis, Version};
 use super::commands::error_of;
 use super::host::SimHost;
 use super::program::parse_command;
+
+/// How often a write checks whether a transaction still pauses it.
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn plan<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> ExecutionPlan<'a> {
     let env = KeyEnv { now, string_bytes_max: STRING_BYTES_MAX };
@@ -44,6 +49,10 @@ pub(super) async fn run(
     let ((command, args), now) = (parse_command(line), host.time().wall);
     let key = KeyRef::new(0, args.get(1));
     let key_hash = key.hash64();
+    let is_paused = || host.inspect(|core| core.is_write_paused(host.time().mono, || vec![key_hash]));
+    while !command.flags.contains(Flags::READONLY) && is_paused() {
+        host.sleep(PAUSE_POLL_INTERVAL).await;
+    }
     let outcome = if let Some(step) = rmw_step(command, &args, now) {
         let mut chain = RmwChain::new(key, levels, step);
         if let Some((command, args)) = chained.map(parse_command) {

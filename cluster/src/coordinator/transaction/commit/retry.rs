@@ -95,6 +95,10 @@ impl CommitOp {
         let keys = parts.flat_map(|(part, progress)| {
             progress.replicas.live_owner_nodes().map(|node| (node, part.key().hash64()))
         });
+        self.retry.priority.escalate_to_pause(self.parts.iter().map(|part| part.key().hash64()));
         self.retry.priority.claim(cx, keys);
+        if self.retry.priority.renew_pause(cx) {
+            cx.poll_soon();
+        }
     }
 }
