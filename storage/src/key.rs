@@ -1,8 +1,6 @@
 //! Keys and their location on the ring: the slot, the ring position, and the position prefix (the first four
 //! bytes of a row key).
 
-use std::io::Cursor;
-
 use crc::{CRC_16_XMODEM, Crc, Table};
 
 /// Number of slots in the ring, as in Redis Cluster.
@@ -119,8 +117,8 @@ pub fn position(key: &[u8]) -> u64 {
 /// `murmur3_x64_128` with seed 0, as in Austin Appleby's reference implementation. Used for key positions and
 /// vnode tokens.
 pub fn murmur3_128(bytes: &[u8]) -> u128 {
-    // The function returns a `Result` because it takes any `io::Read`, but reading from a slice cannot fail.
-    murmur3::murmur3_x64_128(&mut Cursor::new(bytes), 0).unwrap_or_default()
+    let (low, high) = mur3::murmurhash3_x64_128(bytes, 0);
+    u128::from(high) << 64 | u128::from(low)
 }
 
 /// CRC16-CCITT (XModem), as in the Redis Cluster specification, appendix A. Processes 16 bytes at a time.
@@ -153,6 +151,12 @@ mod tests {
         assert_eq!(slot_of(b"foo{}{bar}"), crc16(b"foo{}{bar}") % SLOTS);
         assert_eq!(slot_of(b"foo{{bar}}zap"), slot_of(b"{bar"));
         assert_eq!(slot_of(b"foo{bar}{zap}"), slot_of(b"bar"));
+    }
+
+    #[test]
+    fn murmur3_agrees_with_the_reference_implementation() {
+        let hash = murmur3_128(b"The quick brown fox jumps over the lazy dog");
+        assert_eq!(hash, 0x7a43_3ca9_c49a_9347_e34b_bc7b_bc07_1b6c);
     }
 
     #[test]
