@@ -62,7 +62,8 @@ pub(super) async fn run_watchdog(worker: Rc<Worker>) {
 }
 
 fn report_busy(worker: &Rc<Worker>, workers: Vec<u16>) {
-    worker.node().on_every_worker(|worker| worker.step(|tick| tick.core.on_busy(tick.now, tick.node.id)));
+    let now = worker.now();
+    worker.node().on_every_worker(move |worker| worker.step(|tick| tick.core.on_busy(now, tick.node.id)));
     let message = Message::Busy { workers };
     worker.step(|tick| {
         for &peer in worker.dialed_members.borrow().iter() {

@@ -337,8 +337,10 @@ impl Coordinator {
     /// be waiting for that command, directly or through a lock, so none times out within the next half of the
     /// request timeout. No deadline is postponed by more than [`BUSY_TIME_MAX`] in total. Operations still
     /// stop waiting for peers that are unresponsive.
+    ///
+    /// `now` is the time of the report, which a busy worker receives only later.
     pub fn on_busy(&mut self, now: Now, node: NodeId) {
-        self.env.timers.suspended_until = now.mono + self.env.config.request_timeout / 2;
+        self.env.timers.suspend(now.mono);
         self.env.postpone_recoveries(now, node);
     }
 

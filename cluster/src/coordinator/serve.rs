@@ -106,8 +106,10 @@ impl Coordinator {
                 levels,
                 rmw,
             } => {
-                let replicas =
-                    self.env.replicas_as_primary(key, &rmw, levels).filter(|_| now.wall <= deadline);
+                let replicas = self
+                    .env
+                    .replicas_as_primary(key, &rmw, levels)
+                    .filter(|_| !self.env.timers.has_expired(deadline, now));
                 // If the RMW is allowed to fail over, accept it only if a majority of the key's own replicas
                 // is alive. Otherwise a new primary could miss a row that only fallbacks store, and apply the
                 // RMW again.

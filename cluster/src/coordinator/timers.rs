@@ -3,8 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use gyre_storage::UnixMillis;
+
 use super::shell::OpId;
-use crate::time::MonoMicros;
+use crate::time::{MonoMicros, Now};
 
 /// How long an operation waits before it [polls](super::context::Context::poll_soon) again, that is, before
 /// it checks its state without having received a reply.
@@ -45,7 +47,9 @@ pub(crate) struct Timers {
     /// The deadlines of key scans (one for each page of results), and of the second phase of `FLUSHDB`, in
     /// which all members store the version up to which rows count as deleted.
     pub(crate) scans: Deadlines,
-    /// Until this time, a deadline fires only once it is overdue by [`BUSY_TIME_MAX`].
+    /// A deadline that falls between this time and `suspended_until` is postponed to the end of that period,
+    /// but by at most [`BUSY_TIME_MAX`].
+    suspended_since: MonoMicros,
     pub(crate) suspended_until: MonoMicros,
 }
 
@@ -83,14 +87,29 @@ impl Timers {
             requests: Deadlines::with_timeout(timeout),
             forwards: Deadlines::with_timeout(timeout + timeout / 4),
             scans: Deadlines::with_timeout(scan_timeout),
+            suspended_since: MonoMicros::default(),
             suspended_until: MonoMicros::default(),
         }
     }
 
+    /// Suspends timeouts from `start` on, or extends the suspension that was in effect at that time.
+    pub(crate) fn suspend(&mut self, start: MonoMicros) {
+        if start > self.suspended_until {
+            self.suspended_since = start;
+        }
+        self.suspended_until = self.suspended_until.max(start + self.requests.timeout / 2);
+    }
+
     /// The latest deadline that counts as passed at `now`. It is `now` unless timeouts are suspended.
     pub(crate) fn expired_until(&self, now: MonoMicros) -> MonoMicros {
-        let grace_us = if now < self.suspended_until { BUSY_TIME_MAX.as_secs() * 1_000_000 } else { 0 };
-        MonoMicros(now.0.saturating_sub(grace_us))
+        let earliest = MonoMicros(now.0.saturating_sub(BUSY_TIME_MAX.as_secs() * 1_000_000));
+        if now < self.suspended_until { self.suspended_since.clamp(earliest, now) } else { now }
+    }
+
+    /// Whether the wall-clock `deadline` of a forwarded request counts as passed. The forwarding node receives
+    /// the same reports of busy nodes, so it postpones its timeout too.
+    pub(crate) fn has_expired(&self, deadline: UnixMillis, now: Now) -> bool {
+        deadline.0.saturating_add((now.mono.0 - self.expired_until(now.mono).0) / 1_000) < now.wall.0
     }
 
     /// Removes and returns the next timer that is due at `now`. Also discards the timers of operations that
@@ -176,6 +195,16 @@ mod tests {
             (timers.next_due_at(), timers.oldest_start_time()),
             (Some(MonoMicros(103)), Some(MonoMicros(3)))
         );
+    }
+
+    #[test]
+    fn a_suspension_does_not_cover_deadlines_that_passed_before_it_began() {
+        let mut timers = timers();
+        [1_000, 1_040, 1_080].into_iter().for_each(|at| timers.suspend(MonoMicros(at)));
+        assert_eq!([1_129, 1_130].map(|now| timers.expired_until(MonoMicros(now)).0), [1_000, 1_130]);
+        timers.suspend(MonoMicros(9_000));
+        let now = Now { mono: MonoMicros(9_010), wall: UnixMillis(9) };
+        assert!(timers.has_expired(UnixMillis(8), now) && !timers.has_expired(UnixMillis(9), now));
     }
 
     #[test]

@@ -347,13 +347,14 @@ fn process_message(
 /// Makes all workers keep waiting for the node of `sender`, and counts its report as progress on the links to
 /// its `busy_workers`.
 fn on_peer_busy(tick: &Tick<'_>, sender: RemoteEnd, busy_workers: Vec<u16>) {
+    let reported_at = tick.now;
     tick.node.on_every_worker(move |worker| {
         worker.step(|tick| {
             let mut remote_ends = busy_workers.iter().map(|&worker| RemoteEnd { worker, ..sender });
             if remote_ends.any(|remote_end| tick.shell.outboxes.record_progress(remote_end, tick.now.mono)) {
                 tick.core.on_peer_activity(sender.node);
             }
-            tick.core.on_busy(tick.now, sender.node);
+            tick.core.on_busy(reported_at, sender.node);
         });
     });
 }
