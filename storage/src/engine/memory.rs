@@ -42,8 +42,6 @@ struct DiskState {
     families: [Entries; Family::ALL.len()],
     /// The entries replaced by each batch since the last sync, oldest batch first.
     undo_log: Vec<Vec<ReplacedEntry>>,
-    write_count: u64,
-    sync_count: u64,
     /// Number of rows that walks (iterator scans) have visited or stepped over.
     rows_read: AtomicU64,
     has_write_fault: bool,
@@ -158,29 +156,11 @@ impl DiskState {
     }
 
     fn entries(&self, family: Family) -> &Entries {
-        let [rows, expiry, meta, hints, tree, dirty, transactions] = &self.families;
-        match family {
-            Family::Rows => rows,
-            Family::Expiry => expiry,
-            Family::Meta => meta,
-            Family::Hints => hints,
-            Family::Tree => tree,
-            Family::Dirty => dirty,
-            Family::Transactions => transactions,
-        }
+        self.families.get(family as usize).expect("every family has an entry")
     }
 
     fn entries_mut(&mut self, family: Family) -> &mut Entries {
-        let [rows, expiry, meta, hints, tree, dirty, transactions] = &mut self.families;
-        match family {
-            Family::Rows => rows,
-            Family::Expiry => expiry,
-            Family::Meta => meta,
-            Family::Hints => hints,
-            Family::Tree => tree,
-            Family::Dirty => dirty,
-            Family::Transactions => transactions,
-        }
+        self.families.get_mut(family as usize).expect("every family has an entry")
     }
 
     /// Sets or removes an entry, and returns the previous value.
@@ -231,9 +211,7 @@ impl Engine for MemoryEngine {
                 value,
             });
         }
-        disk.write_count += 1;
         if sync {
-            disk.sync_count += 1;
             disk.undo_log.clear();
         } else {
             disk.undo_log.push(replaced_entries);
@@ -292,7 +270,6 @@ impl Engine for MemoryEngine {
         if disk.has_sync_fault {
             return Err(StorageError::Failed { detail: "injected sync fault".into() });
         }
-        disk.sync_count += 1;
         disk.undo_log.clear();
         Ok(())
     }
