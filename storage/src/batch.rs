@@ -233,12 +233,7 @@ impl Batch {
     /// longer holds the expired values. Adds an expiry index entry if a later sweep is needed.
     /// [`Batch::staged`] does not return the row, because the expiry sweeper updates the cache itself.
     pub(crate) fn put_swept(&mut self, swept_row: &Row<'_>) {
-        self.data.push(TAG_PUT);
-        put_varint(&mut self.data, row_key_bytes(swept_row));
-        put_row_key(&mut self.data, swept_row);
-        put_varint(&mut self.data, row_value_bytes(swept_row));
-        put_row_value(&mut self.data, swept_row);
-        self.operation_count += 1;
+        self.put_row(swept_row);
         self.put_expiry_entry(swept_row);
     }
 

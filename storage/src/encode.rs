@@ -175,11 +175,11 @@ pub(crate) fn put_row_value(out: &mut Vec<u8>, row: &Row<'_>) {
         }
         Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) => out.extend_from_slice(bytes),
         Body::Counter { base, sum } => {
-            put_base(out, base);
+            put_version(out, base);
             out.extend_from_slice(&sum.to_be_bytes());
         }
         Body::Siblings { base, set } => {
-            put_base(out, base);
+            put_version(out, base);
             out.extend_from_slice(set);
         }
     }
@@ -268,12 +268,12 @@ fn parse_row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
             Body::Value(&[])
         }
         BODY_COUNTER => {
-            let (base, remaining) = take_base(remaining)?;
+            let (base, remaining) = take_version(remaining)?;
             let sum: &[u8; 8] = remaining.try_into().ok()?;
             Body::Counter { base, sum: i64::from_be_bytes(*sum) }
         }
         BODY_SIBLINGS => {
-            let (base, set) = take_base(remaining)?;
+            let (base, set) = take_version(remaining)?;
             // Validate the sibling set here, because the code that merges rows assumes that it is
             // well-formed.
             SiblingSet::decode(set).ok()?;
@@ -284,12 +284,12 @@ fn parse_row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
     Some(RowValue { expiry, body, long_string_len })
 }
 
-fn put_base(out: &mut Vec<u8>, base: Version) {
+pub(crate) fn put_version(out: &mut Vec<u8>, base: Version) {
     out.extend_from_slice(&base.hlc.0.to_be_bytes());
     out.extend_from_slice(&base.node.to_be_bytes());
 }
 
-fn take_base(bytes: &[u8]) -> Option<(Version, &[u8])> {
+pub(crate) fn take_version(bytes: &[u8]) -> Option<(Version, &[u8])> {
     let (hlc, remaining) = bytes.split_first_chunk::<8>()?;
     let (node, remaining) = remaining.split_first_chunk::<8>()?;
     Some((Version { hlc: Hlc(u64::from_be_bytes(*hlc)), node: u64::from_be_bytes(*node) }, remaining))

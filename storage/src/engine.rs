@@ -16,6 +16,7 @@ use crate::elements::ElementId;
 use crate::encode::{KIND_ELEMENT, KIND_REGISTER, VERSION_BYTES, decode_row_key};
 use crate::error::StorageError;
 use crate::family::Family;
+use crate::key::{SLOTS, Slot};
 use crate::stats::{CorruptionStats, EngineStats};
 use crate::tree::PrefixRange;
 
@@ -231,4 +232,21 @@ fn skip_cell(cursor: &mut impl Cursor, cell_prefix: &mut Vec<u8>) {
     cell_prefix.extend_from_slice(&[0xff; VERSION_BYTES]);
     cell_prefix.push(0);
     cursor.seek(cell_prefix);
+}
+
+/// Reads the metadata records whose name is `prefix` followed by a five-digit slot number, in slot order.
+/// Fails with [`StorageError::Corrupt`] and `error_detail` if a name or a value cannot be decoded.
+pub(crate) fn read_slot_metadata<T>(
+    engine: &dyn Engine,
+    prefix: &str,
+    decode: impl Fn(&[u8]) -> Option<T>,
+    error_detail: &str,
+) -> Result<Vec<(Slot, T)>, StorageError> {
+    let (end, mut records) = (format!("{prefix}{SLOTS:05}"), Vec::new());
+    engine.walk_range(Family::Meta, prefix.as_bytes(), Some(end.as_bytes()), &mut |name, value| {
+        let slot = name.get(prefix.len()..).and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        records.push(slot.zip(decode(value)).ok_or_else(|| StorageError::corrupt(error_detail))?);
+        Ok(Advance::Next)
+    })?;
+    Ok(records)
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
+use crate::encode::{VERSION_BYTES, put_version, take_version};
 use crate::error::StorageError;
-use crate::version::{Hlc, Version};
+use crate::version::Version;
 
 /// Maximum number of databases: the database number is one byte of the row key.
 pub(crate) const DATABASES_MAX: usize = 256;
-const VERSION_BYTES: usize = 16;
 
 /// The flush version of every database, shared with the compaction filter, which removes the deleted rows
 /// from disk. Flush versions only increase.
@@ -62,10 +62,7 @@ pub(crate) fn for_db(flush_versions: &[Version], db: u8) -> Version {
 /// 0.
 pub(crate) fn encode(flush_versions: &[Version]) -> Vec<u8> {
     let mut out = Vec::with_capacity(flush_versions.len() * VERSION_BYTES);
-    for flush_version in flush_versions {
-        out.extend_from_slice(&flush_version.hlc.0.to_be_bytes());
-        out.extend_from_slice(&flush_version.node.to_be_bytes());
-    }
+    flush_versions.iter().for_each(|version| put_version(&mut out, *version));
     out
 }
 
@@ -76,12 +73,5 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Version>, StorageError> {
     if !rest.is_empty() || versions.len() > DATABASES_MAX {
         return Err(corrupt());
     }
-    versions
-        .iter()
-        .map(|version| {
-            let (hlc, node) = version.split_first_chunk::<8>().ok_or_else(corrupt)?;
-            let node: &[u8; 8] = node.try_into().map_err(|_| corrupt())?;
-            Ok(Version { hlc: Hlc(u64::from_be_bytes(*hlc)), node: u64::from_be_bytes(*node) })
-        })
-        .collect()
+    versions.iter().map(|bytes| Ok(take_version(bytes).ok_or_else(corrupt)?.0)).collect()
 }

@@ -37,10 +37,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use crate::batch::{Batch, StagedHint};
-use crate::engine::{Advance, Engine};
+use crate::engine::{Advance, Engine, read_slot_metadata};
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::key::{KeyRef, SLOTS, Slot};
+use crate::key::{KeyRef, Slot};
 use crate::version::{Hlc, Version};
 
 /// Length of a hint's value.
@@ -182,25 +182,8 @@ pub(crate) fn page(
 
 /// The slots marked for repair, ascending, each with the timestamp up to which rows may be missing.
 pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageError> {
-    let end = repair_mark_name(SLOTS);
-    let mut marks = Vec::new();
-    engine.walk_range(
-        Family::Meta,
-        REPAIR_MARK_PREFIX.as_bytes(),
-        Some(end.as_bytes()),
-        &mut |name, value| {
-            let slot = name
-                .get(REPAIR_MARK_PREFIX.len()..)
-                .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-            let hlc = value.try_into().ok().map(|bytes| Hlc(u64::from_be_bytes(bytes)));
-            let (Some(slot), Some(hlc)) = (slot, hlc) else {
-                return Err(StorageError::corrupt("malformed repair mark"));
-            };
-            marks.push((slot, hlc));
-            Ok(Advance::Next)
-        },
-    )?;
-    Ok(marks)
+    let decode = |value: &[u8]| Some(Hlc(u64::from_be_bytes(value.try_into().ok()?)));
+    read_slot_metadata(engine, REPAIR_MARK_PREFIX, decode, "malformed repair mark")
 }
 
 /// The in-memory index of one target's hints.

@@ -28,9 +28,8 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use crate::batch::Batch;
-use crate::engine::{Advance, Engine};
+use crate::engine::{Engine, read_slot_metadata};
 use crate::error::StorageError;
-use crate::family::Family;
 use crate::key::{SLOTS, Slot};
 use crate::version::Hlc;
 
@@ -80,23 +79,10 @@ pub(crate) struct GcWatermarks(ArcSwap<Vec<GcWatermark>>);
 impl GcWatermarks {
     /// Loads the watermarks from `engine`.
     pub(crate) fn open(engine: &dyn Engine) -> Result<GcWatermarks, StorageError> {
-        let end = meta_name(SLOTS);
+        let stored =
+            read_slot_metadata(engine, META_NAME_PREFIX, GcWatermark::decode, "malformed GC watermark")?;
         let mut watermarks = Vec::new();
-        engine.walk_range(
-            Family::Meta,
-            META_NAME_PREFIX.as_bytes(),
-            Some(end.as_bytes()),
-            &mut |name, value| {
-                let slot: Option<Slot> = name
-                    .get(META_NAME_PREFIX.len()..)
-                    .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-                let (Some(slot), Some(watermark)) = (slot, GcWatermark::decode(value)) else {
-                    return Err(StorageError::corrupt("malformed GC watermark"));
-                };
-                set_watermark(&mut watermarks, slot, watermark);
-                Ok(Advance::Next)
-            },
-        )?;
+        stored.into_iter().for_each(|(slot, watermark)| set_watermark(&mut watermarks, slot, watermark));
         Ok(GcWatermarks(ArcSwap::from_pointee(watermarks)))
     }
 

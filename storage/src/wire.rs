@@ -96,12 +96,10 @@ impl<'a> Reader<'a> {
     /// Reads a string that [`put_text`] has written. Fails if it is longer than `bytes_max` bytes.
     pub fn text(&mut self, bytes_max: usize) -> Result<String, Malformed> {
         let length = usize::from(self.u16()?);
-        let (text, remaining) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
         if length > bytes_max {
             return Err(Malformed);
         }
-        self.bytes = remaining;
-        std::str::from_utf8(text).map(str::to_owned).map_err(|_| Malformed)
+        std::str::from_utf8(self.bytes(length)?).map(str::to_owned).map_err(|_| Malformed)
     }
 
     /// Reads an item count that [`put_count`] has written, and then that many items. Fails if the count
