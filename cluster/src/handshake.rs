@@ -506,23 +506,15 @@ struct Introduction {
 
 impl Introduction {
     fn encode(&self, out: &mut Vec<u8>) {
-        let NodeIdentity {
-            cluster_name,
-            cluster_id,
-            node,
-            incarnation,
-            instance_id,
-            uptime_ms,
-            protocol_versions,
-        } = &self.identity;
-        out.extend_from_slice(&protocol_versions.0.to_le_bytes());
-        out.extend_from_slice(&protocol_versions.1.to_le_bytes());
-        put_text(out, cluster_name);
-        out.extend_from_slice(&cluster_id.to_le_bytes());
-        out.extend_from_slice(&node.0.to_le_bytes());
-        out.extend_from_slice(&incarnation.to_le_bytes());
-        out.extend_from_slice(&instance_id.to_le_bytes());
-        out.extend_from_slice(&uptime_ms.to_le_bytes());
+        let identity = &self.identity;
+        out.extend_from_slice(&identity.protocol_versions.0.to_le_bytes());
+        out.extend_from_slice(&identity.protocol_versions.1.to_le_bytes());
+        put_text(out, &identity.cluster_name);
+        out.extend_from_slice(&identity.cluster_id.to_le_bytes());
+        out.extend_from_slice(&identity.node.0.to_le_bytes());
+        out.extend_from_slice(&identity.incarnation.to_le_bytes());
+        out.extend_from_slice(&identity.instance_id.to_le_bytes());
+        out.extend_from_slice(&identity.uptime_ms.to_le_bytes());
         out.extend_from_slice(&self.worker.to_le_bytes());
         out.extend_from_slice(&self.nonce);
     }

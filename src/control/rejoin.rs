@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::Topology;
+use gyre_storage::wire::Reader;
 use gyre_storage::{Hlc, Store};
 
 use crate::error::NodeError;
@@ -133,11 +134,9 @@ impl RejoinIdentity {
     }
 
     fn decode(bytes: &[u8]) -> Option<RejoinIdentity> {
-        let (node, rest) = bytes.strip_prefix(HEADER)?.split_first_chunk::<8>()?;
-        let (incarnation, rest) = rest.split_first_chunk::<8>()?;
-        let (clock, topology) = rest.split_first_chunk::<8>()?;
-        let [node, incarnation, clock] = [node, incarnation, clock].map(|number| u64::from_le_bytes(*number));
-        let topology = Topology::decode(topology).ok()?;
+        let mut reader = Reader::new(bytes.strip_prefix(HEADER)?);
+        let (node, incarnation, clock) = (reader.u64().ok()?, reader.u64().ok()?, reader.u64().ok()?);
+        let topology = Topology::decode(reader.take_remaining()).ok()?;
         let node = NodeId::new(node).filter(|_| incarnation > 0)?;
         Some(RejoinIdentity { node, incarnation, clock: Hlc(clock), topology })
     }

@@ -117,6 +117,14 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| read_item(self)).collect()
     }
 
+    /// Reads items with `read_item` until no bytes remain. `read_item` must consume at least one byte.
+    pub fn until_end<T>(
+        &mut self,
+        mut read_item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
+    ) -> Result<Vec<T>, Malformed> {
+        std::iter::from_fn(|| (!self.is_empty()).then(|| read_item(self))).collect()
+    }
+
     /// Reads an optional item written by [`put_option`].
     pub fn option<T>(
         &mut self,

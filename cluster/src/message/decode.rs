@@ -160,7 +160,7 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
         kind::PRIORITY => Message::Priority {
             started_at: Hlc(reader.u64()?),
             sent_at: Hlc(reader.u64()?),
-            key_hashes: read_key_hashes(reader)?,
+            key_hashes: reader.until_end(Reader::u64)?,
         },
         kind::FAILOVER => Message::Failover { key_hash: reader.u64()?, requested_at: Hlc(reader.u64()?) },
         kind::BUSY => Message::Busy { workers: reader.list(u16::MAX.into(), Reader::u16)? },
@@ -240,7 +240,7 @@ fn read_row<'a>(reader: &mut Reader<'a>) -> Result<(Row<'a>, HintTargets<'a>), M
         flag::TOMBSTONE => (Cell::Register, Body::Tombstone),
         flag::COUNTER => {
             let cell = Cell::Counter { actor: reader.u64()? };
-            (cell, Body::Counter { base: reader.version()?, sum: i64::from_le_bytes(reader.array()?) })
+            (cell, Body::Counter { base: reader.version()?, sum: reader.i64()? })
         }
         flag::SIBLINGS => {
             let cell = Cell::Siblings { actor: reader.u64()? };
@@ -299,20 +299,10 @@ fn read_slots(reader: &mut Reader<'_>) -> Result<SlotSet, Malformed> {
     SlotSet::from_bytes(reader.take_remaining()).ok_or(Malformed)
 }
 
-fn read_key_hashes(reader: &mut Reader<'_>) -> Result<Vec<u64>, Malformed> {
-    let mut key_hashes = Vec::new();
-    while !reader.is_empty() {
-        key_hashes.push(reader.u64()?);
-    }
-    Ok(key_hashes)
-}
-
 fn read_counts(reader: &mut Reader<'_>) -> Result<Vec<KeyCount>, Malformed> {
-    let mut counts = Vec::new();
-    while !reader.is_empty() {
-        counts.push(KeyCount { keys: reader.u64()?, expiring: reader.u64()?, ttl_sum_ms: reader.u64()? });
-    }
-    Ok(counts)
+    reader.until_end(|reader| {
+        Ok(KeyCount { keys: reader.u64()?, expiring: reader.u64()?, ttl_sum_ms: reader.u64()? })
+    })
 }
 
 /// Reads the changed keys of a [`Message::Changes`], up to the end of the message.
@@ -334,24 +324,22 @@ fn read_scan_range(reader: &mut Reader<'_>) -> Result<ScanRange, Malformed> {
         db: reader.u8()?,
         from: reader.u64()?,
         end: reader.u64()?,
-        keys_max: u32::from_le_bytes(reader.array()?),
-        bytes_max: u32::from_le_bytes(reader.array()?),
+        keys_max: reader.u32()?,
+        bytes_max: reader.u32()?,
     })
 }
 
 /// Reads keys up to the end of the message. Each key consumes input bytes, so the size of the message
 /// bounds the allocation.
 fn read_live_keys(reader: &mut Reader<'_>) -> Result<Vec<LiveKey>, Malformed> {
-    let mut keys = Vec::new();
-    while !reader.is_empty() {
+    reader.until_end(|reader| {
         let (name, digest) = (read_u32_prefixed(reader)?.to_vec(), reader.u64()?);
         let expiry = reader.option(Reader::u64)?.map(UnixMillis);
         // `kind` is the type of the collection, or `None` for a string. `None` is encoded with the code
         // of `ElementKind::Metadata`. That is unambiguous, because no collection has that type.
         let kind = ElementKind::from_code(reader.u8()?).filter(|kind| *kind != ElementKind::Metadata);
-        keys.push(LiveKey { name, digest, expiry, kind });
-    }
-    Ok(keys)
+        Ok(LiveKey { name, digest, expiry, kind })
+    })
 }
 
 fn read_request(reader: &mut Reader<'_>) -> Result<RequestId, Malformed> {
@@ -359,7 +347,7 @@ fn read_request(reader: &mut Reader<'_>) -> Result<RequestId, Malformed> {
 }
 
 fn read_key<'a>(reader: &mut Reader<'a>) -> Result<KeyRef<'a>, Malformed> {
-    let (db, length) = (reader.u8()?, u32::from_le_bytes(reader.array()?));
+    let (db, length) = (reader.u8()?, reader.u32()?);
     let key = reader.bytes((length & !(projection::WHOLE_IF_READY | projection::ELEMENTS)) as usize)?;
     let projection = match length & (projection::WHOLE_IF_READY | projection::ELEMENTS) {
         0 => Projection::Whole,
@@ -388,6 +376,6 @@ fn read_databases(reader: &mut Reader<'_>) -> Result<DatabaseRange, Malformed> {
 }
 
 fn read_u32_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
-    let length = u32::from_le_bytes(reader.array()?);
+    let length = reader.u32()?;
     reader.bytes(usize::try_from(length).map_err(|_| Malformed)?)
 }

@@ -3,7 +3,7 @@
 use gyre_storage::varint;
 
 use super::{ChannelName, SubscriptionKind, Topic};
-use crate::wire::{Malformed, Reader, put_varint};
+use crate::wire::{Malformed, Reader, put_length_prefixed};
 
 /// A pub/sub message from one node to another: either a request, or an *announcement*, which tells the
 /// receiver about the subscriptions of the sender's clients.
@@ -146,10 +146,7 @@ impl PubSubResponse {
             PubSubResponse::Number(number) => [&[code::NUMBER][..], &number.to_le_bytes()].concat(),
             PubSubResponse::ChannelNames(names) => {
                 let mut out = vec![code::CHANNEL_NAMES];
-                for name in names {
-                    put_varint(&mut out, name.len() as u64);
-                    out.extend_from_slice(name);
-                }
+                names.iter().for_each(|name| put_length_prefixed(&mut out, name));
                 out
             }
         }
@@ -162,11 +159,7 @@ impl PubSubResponse {
             code::DONE => PubSubResponse::Done,
             code::NUMBER => PubSubResponse::Number(reader.u64()?),
             code::CHANNEL_NAMES => {
-                let mut names = Vec::new();
-                while reader.expect_end().is_err() {
-                    names.push(reader.length_prefixed()?.into());
-                }
-                PubSubResponse::ChannelNames(names)
+                PubSubResponse::ChannelNames(reader.until_end(|reader| Ok(reader.length_prefixed()?.into()))?)
             }
             _ => return Err(Malformed),
         };
@@ -178,8 +171,7 @@ impl PubSubResponse {
 fn put_request(out: &mut Vec<u8>, code: u8, kind: SubscriptionKind, channel: &[u8], tail: &[u8]) {
     out.reserve(2 + varint::length(channel.len() as u64) + channel.len() + tail.len());
     out.extend([code, kind as u8]);
-    put_varint(out, channel.len() as u64);
-    out.extend_from_slice(channel);
+    put_length_prefixed(out, channel);
     out.extend_from_slice(tail);
 }
 

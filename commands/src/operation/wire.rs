@@ -116,18 +116,12 @@ impl<'a> Rmw<'a> {
             }
             GET_DELETE => Rmw::GetDelete,
             GET_EXPIRE => Rmw::GetExpire { expiry: read_expiry(&mut reader)? },
-            APPEND => {
-                let bytes_max = reader.u64()?;
-                Rmw::Append { value: reader.take_remaining(), bytes_max }
-            }
+            APPEND => Rmw::Append { bytes_max: reader.u64()?, value: reader.take_remaining() },
             SET_RANGE => {
                 let (offset, bytes_max) = (reader.u64()?, reader.u64()?);
                 Rmw::SetRange { offset, value: reader.take_remaining(), bytes_max }
             }
-            SET_BIT => {
-                let bit = reader.bool()?;
-                Rmw::SetBit { offset: reader.u64()?, bit }
-            }
+            SET_BIT => Rmw::SetBit { bit: reader.bool()?, offset: reader.u64()? },
             BIT_FIELD => {
                 let subcommands = reader.take_remaining();
                 bitfield::decode_subcommands(subcommands).ok_or(Malformed)?;
@@ -229,13 +223,9 @@ impl RmwReply {
                 };
                 RmwReply::Chain(Box::new(first), second)
             }
-            REPLIES => {
-                let mut results = Vec::new();
-                while !reader.is_empty() {
-                    results.push(decode_collection_result(reader.length_prefixed()?)?);
-                }
-                RmwReply::Replies(results)
-            }
+            REPLIES => RmwReply::Replies(
+                reader.until_end(|reader| decode_collection_result(reader.length_prefixed()?))?,
+            ),
             _ => return Err(Malformed),
         };
         reader.expect_end()?;
