@@ -14,6 +14,9 @@ use crate::native::{Arguments, NativeError, register, to_truncated_string};
 /// stack is full.
 const DEPTH_MAX: i64 = 2000;
 
+/// C's `INT_MAX`, the largest value that lua-cjson accepts for an integer setting.
+const INT_MAX: i64 = i32::MAX as i64;
+
 /// The settings that a script can change.
 #[derive(Clone, Copy)]
 pub(crate) struct Settings {
@@ -66,103 +69,57 @@ impl Default for Settings {
 /// Creates the library table. Its functions read and update `settings`.
 pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    let with_settings = |function: fn(&Arguments<'_>, &mut Settings) -> Result<Vec<Value>, NativeError>| {
+    let add = |name, function: fn(&Arguments<'_>, &mut Settings) -> Result<Vec<Value>, NativeError>| {
         let settings = Rc::clone(settings);
-        move |args: &Arguments<'_>| {
+        register(lua, &table, name, move |args: &Arguments<'_>| {
             let mut updated_settings = settings.get();
             let results = function(args, &mut updated_settings);
             settings.set(updated_settings);
             results.map(mlua::MultiValue::from_vec)
-        }
+        })
     };
-    register(
-        lua,
-        &table,
-        "encode",
-        with_settings(|args, settings| {
-            expect_arg_count(args, 1)?;
-            let text = write::write(args.get(1), settings)?;
-            Ok(vec![Value::String(args.lua.create_string(&*text)?)])
-        }),
-    )?;
-    register(
-        lua,
-        &table,
-        "decode",
-        with_settings(|args, settings| {
-            expect_arg_count(args, 1)?;
-            let text = args.text(1)?;
-            let value = read::read(args.lua, &text.as_bytes(), settings)?;
-            Ok(vec![value])
-        }),
-    )?;
-    register(
-        lua,
-        &table,
-        "encode_sparse_array",
-        with_settings(|args, settings| {
-            expect_args_at_most(args, 3)?;
-            let sparse_as_object = update_boolean_setting(args, 1, &mut settings.encodes_sparse_as_object)?;
-            let ratio = update_integer_setting(args, 2, &mut settings.sparse_ratio, 0, i64::from(i32::MAX))?;
-            Ok(vec![
-                sparse_as_object,
-                ratio,
-                update_integer_setting(
-                    args,
-                    3,
-                    &mut settings.never_sparse_length_max,
-                    0,
-                    i64::from(i32::MAX),
-                )?,
-            ])
-        }),
-    )?;
-    register(
-        lua,
-        &table,
-        "encode_max_depth",
-        with_settings(|args, settings| {
-            expect_args_at_most(args, 1)?;
-            Ok(vec![update_integer_setting(args, 1, &mut settings.encode_depth_max, 1, i64::from(i32::MAX))?])
-        }),
-    )?;
-    register(
-        lua,
-        &table,
-        "decode_max_depth",
-        with_settings(|args, settings| {
-            expect_args_at_most(args, 1)?;
-            Ok(vec![update_integer_setting(args, 1, &mut settings.decode_depth_max, 1, i64::from(i32::MAX))?])
-        }),
-    )?;
-    register(
-        lua,
-        &table,
-        "encode_number_precision",
-        with_settings(|args, settings| {
-            expect_args_at_most(args, 1)?;
-            Ok(vec![update_integer_setting(args, 1, &mut settings.precision, 1, 14)?])
-        }),
-    )?;
-    register(
-        lua,
-        &table,
-        "encode_keep_buffer",
-        with_settings(|args, settings| {
-            expect_args_at_most(args, 1)?;
-            Ok(vec![update_boolean_setting(args, 1, &mut settings.keeps_buffer)?])
-        }),
-    )?;
-    register(
-        lua,
-        &table,
-        "decode_invalid_numbers",
-        with_settings(|args, settings| {
-            expect_args_at_most(args, 1)?;
-            Ok(vec![update_boolean_setting(args, 1, &mut settings.decodes_invalid_numbers)?])
-        }),
-    )?;
-    register(lua, &table, "encode_invalid_numbers", with_settings(encode_invalid_numbers))?;
+    add("encode", |args, settings| {
+        expect_arg_count(args, 1)?;
+        let text = write::write(args.get(1), settings)?;
+        Ok(vec![Value::String(args.lua.create_string(&*text)?)])
+    })?;
+    add("decode", |args, settings| {
+        expect_arg_count(args, 1)?;
+        let text = args.text(1)?;
+        let value = read::read(args.lua, &text.as_bytes(), settings)?;
+        Ok(vec![value])
+    })?;
+    add("encode_sparse_array", |args, settings| {
+        expect_args_at_most(args, 3)?;
+        let sparse_as_object = update_boolean_setting(args, 1, &mut settings.encodes_sparse_as_object)?;
+        let ratio = update_integer_setting(args, 2, &mut settings.sparse_ratio, 0, INT_MAX)?;
+        Ok(vec![
+            sparse_as_object,
+            ratio,
+            update_integer_setting(args, 3, &mut settings.never_sparse_length_max, 0, INT_MAX)?,
+        ])
+    })?;
+    add("encode_max_depth", |args, settings| {
+        expect_args_at_most(args, 1)?;
+        Ok(vec![update_integer_setting(args, 1, &mut settings.encode_depth_max, 1, INT_MAX)?])
+    })?;
+    add("decode_max_depth", |args, settings| {
+        expect_args_at_most(args, 1)?;
+        Ok(vec![update_integer_setting(args, 1, &mut settings.decode_depth_max, 1, INT_MAX)?])
+    })?;
+    add("encode_number_precision", |args, settings| {
+        expect_args_at_most(args, 1)?;
+        Ok(vec![update_integer_setting(args, 1, &mut settings.precision, 1, 14)?])
+    })?;
+    add("encode_keep_buffer", |args, settings| {
+        expect_args_at_most(args, 1)?;
+        Ok(vec![update_boolean_setting(args, 1, &mut settings.keeps_buffer)?])
+    })?;
+    add("decode_invalid_numbers", |args, settings| {
+        expect_args_at_most(args, 1)?;
+        Ok(vec![update_boolean_setting(args, 1, &mut settings.decodes_invalid_numbers)?])
+    })?;
+    add("encode_invalid_numbers", encode_invalid_numbers)?;
     table.raw_set("null", Value::NULL)?;
     table.raw_set("_NAME", "cjson")?;
     table.raw_set("_VERSION", "2.1.0")?;

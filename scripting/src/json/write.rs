@@ -95,8 +95,7 @@ impl Writer<'_> {
             }
             self.value(&table.raw_get(index)?)?;
         }
-        self.out.push(b']')?;
-        Ok(())
+        self.out.push(b']')
     }
 
     fn object(&mut self, table: &Table) -> Result<(), NativeError> {
@@ -120,8 +119,7 @@ impl Writer<'_> {
             self.out.push(b':')?;
             self.value(&value)?;
         }
-        self.out.push(b'}')?;
-        Ok(())
+        self.out.push(b'}')
     }
 
     fn number(&mut self, value: &Value) -> Result<(), NativeError> {
@@ -133,20 +131,13 @@ impl Writer<'_> {
         if !number.is_finite() {
             match self.settings.encode_invalid_numbers {
                 InvalidNumbers::Error => return Err(serialize_error(value, "must not be NaN or Inf")),
-                InvalidNumbers::Literal if number.is_nan() => {
-                    self.out.extend(b"nan")?;
-                    return Ok(());
-                }
+                InvalidNumbers::Literal if number.is_nan() => return self.out.extend(b"nan"),
                 InvalidNumbers::Literal => {}
-                InvalidNumbers::Null => {
-                    self.out.extend(b"null")?;
-                    return Ok(());
-                }
+                InvalidNumbers::Null => return self.out.extend(b"null"),
             }
         }
         let digits = usize::try_from(self.settings.precision).unwrap_or(14);
-        self.out.extend(number::format(number, digits).as_bytes())?;
-        Ok(())
+        self.out.extend(number::format(number, digits).as_bytes())
     }
 
     fn text(&mut self, text: &[u8]) -> Result<(), NativeError> {
