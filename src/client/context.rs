@@ -15,7 +15,7 @@ use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
 use gyre_cluster::pubsub::SubscriptionKind;
-use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use gyre_cluster::rmw::{Rmw, RmwReply, SetCondition};
 use gyre_cluster::time::Now;
 use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable, UNKNOWN_VERSION};
 use gyre_commands::{CommandError, CommandSpec, table};
@@ -222,14 +222,7 @@ impl CommandContext {
         expiry: Option<UnixMillis>,
     ) -> Result<Version, CommandError> {
         if self.transaction.is_some() {
-            let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-            let set = |value| Rmw::Set {
-                value,
-                encoding: None,
-                condition: SetCondition::Always,
-                expiry,
-                get: false,
-            };
+            let set = |value| Rmw::set(value, SetCondition::Always, expiry);
             self.rmw(db, key, &value.map_or(Rmw::Delete, set)).await?;
             return Ok(UNKNOWN_VERSION);
         }

@@ -9,7 +9,7 @@ use gyre_cluster::tracking::UNKNOWN_VERSION;
 use gyre_commands::environment::{TryServe, TryServeFuture, Wait};
 use gyre_commands::footprint::Footprint;
 use gyre_commands::gather::gather;
-use gyre_commands::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use gyre_commands::rmw::{Rmw, RmwReply, SetCondition};
 use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, Pair, table};
 use gyre_executor::Transaction;
 use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
@@ -173,14 +173,7 @@ impl Keyspace for CommandContext {
         };
         transaction.preload(self, keys.iter().copied()).await;
         for (&key, (_, value)) in keys.iter().zip(pairs) {
-            let set = Rmw::Set {
-                value,
-                encoding: None,
-                condition: SetCondition::Always,
-                expiry: ExpiryChange::Clear,
-                get: false,
-            };
-            self.run_on_primary(key, &set).await?;
+            self.run_on_primary(key, &Rmw::set(value, SetCondition::Always, None)).await?;
             self.invalidate_key(key, UNKNOWN_VERSION).await;
         }
         Ok(())

@@ -10,7 +10,7 @@ use crate::dump::{check_restorable, from_rdb, to_rdb};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
-use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use crate::operation::{Rmw, RmwReply, SetCondition};
 use crate::replace::replace;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
@@ -74,7 +74,7 @@ impl RestoreOptions {
     fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Result<RestoreOptions, CommandError> {
         let (mut options, mut has_idletime_or_freq) = (RestoreOptions::default(), false);
         while let Some(arg) = args.next() {
-            let max_and_error = match () {
+            let (max, error) = match () {
                 () if is_keyword(arg, "replace") => {
                     options.may_replace = true;
                     continue;
@@ -87,7 +87,6 @@ impl RestoreOptions {
                 () if is_keyword(arg, "freq") && !has_idletime_or_freq => (255, BAD_FREQUENCY),
                 () => return Err(CommandError::SYNTAX),
             };
-            let (max, error) = max_and_error;
             let number = parse_i64(args.next().ok_or(CommandError::SYNTAX)?)?;
             if !(0..=max).contains(&number) {
                 return Err(error);
@@ -135,10 +134,7 @@ async fn restore(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
             result => result?,
         },
         Err(string) if only_if_absent => {
-            let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-            let condition = SetCondition::Nx;
-            let set = Rmw::Set { value: &string, encoding: None, condition, expiry, get: false };
-            cx.rmw(cx.db(), key, &set).await? == RmwReply::Done
+            cx.rmw(cx.db(), key, &Rmw::set(&string, SetCondition::Nx, expiry)).await? == RmwReply::Done
         }
         Err(string) => {
             cx.write(cx.db(), key, Some(&string), expiry).await?;

@@ -7,7 +7,7 @@
 
 use gyre_storage::{ElementId, ElementKind, Elements, Patch, Record, UnixMillis, varint};
 
-use super::{ExpiryChange, NewRow, Rmw, RmwEffect, RmwError, RmwReply, SetCondition, expiry, row_from_patch};
+use super::{NewRow, Rmw, RmwEffect, RmwError, RmwReply, SetCondition, expiry, row_from_patch};
 use crate::CommandEnv;
 use crate::key_view::KeyView;
 
@@ -90,11 +90,7 @@ pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<R
     Ok(match *rmw {
         Rmw::Set { get: false, condition: SetCondition::Nx, .. } => RmwEffect::reply_only(RmwReply::Nil),
         Rmw::Set { get: false, value, encoding, expiry, .. } => {
-            let expiry = match expiry {
-                ExpiryChange::Keep => current_expiry,
-                ExpiryChange::Clear => None,
-                ExpiryChange::At(at) => Some(at),
-            };
+            let expiry = expiry.apply(current_expiry);
             RmwEffect::write(NewRow::register(value.to_vec(), encoding, expiry, now), RmwReply::Done)
         }
         Rmw::SetIfVersion { version, value, expiry } => {
@@ -128,6 +124,7 @@ mod tests {
     use super::super::context::CausalContext;
     use super::super::{ExpireCondition, apply_in_context};
     use super::*;
+    use crate::operation::ExpiryChange;
     use crate::rmw::apply;
 
     #[derive(Clone, Copy, Debug)]

@@ -70,11 +70,7 @@ pub(super) fn persist(live_value: Option<LiveValue<'_>>, now: UnixMillis) -> Rmw
 pub(super) fn getex(live_value: Option<LiveValue<'_>>, now: UnixMillis, expiry: ExpiryChange) -> RmwEffect {
     let Some(live_value) = live_value else { return RmwEffect::reply_only(RmwReply::Nil) };
     let reply = RmwReply::Bytes(live_value.value.to_vec());
-    let new_expiry = match expiry {
-        ExpiryChange::Keep => live_value.expiry,
-        ExpiryChange::Clear => None,
-        ExpiryChange::At(at) => Some(at),
-    };
+    let new_expiry = expiry.apply(live_value.expiry);
     let is_write = matches!(expiry, ExpiryChange::At(_)) || new_expiry != live_value.expiry;
     let row = is_write.then(|| row_with_expiry(live_value, new_expiry, now));
     RmwEffect { row, reply, sibling_count_alert: None }

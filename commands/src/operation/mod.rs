@@ -80,6 +80,17 @@ pub enum ExpiryChange {
     At(UnixMillis),
 }
 
+impl ExpiryChange {
+    /// The expiry that a key has after this change, if its expiry was `current` before.
+    fn apply(self, current: Option<UnixMillis>) -> Option<UnixMillis> {
+        match self {
+            ExpiryChange::Keep => current,
+            ExpiryChange::Clear => None,
+            ExpiryChange::At(at) => Some(at),
+        }
+    }
+}
+
 /// The condition under which an EXPIRE changes the key's expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::FromRepr)]
 pub enum ExpireCondition {
@@ -201,6 +212,12 @@ pub enum Rmw<'a> {
 }
 
 impl<'a> Rmw<'a> {
+    /// A `SET` that replaces the key's expiry with `expiry`, and does not return the old value.
+    pub fn set(value: &'a [u8], condition: SetCondition, expiry: Option<UnixMillis>) -> Rmw<'a> {
+        let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
+        Rmw::Set { value, encoding: None, condition, expiry, get: false }
+    }
+
     /// Whether the RMW can be the first part of an [`Rmw::Chain`]. Its row must be able to carry an expiry,
     /// which counter cells and sibling cells cannot.
     pub fn may_start_chain(&self) -> bool {

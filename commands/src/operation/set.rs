@@ -27,11 +27,7 @@ pub(super) fn set(
     if !is_satisfied {
         return RmwEffect::reply_only(reply);
     }
-    let expiry = match expiry {
-        ExpiryChange::Keep => live_value.and_then(|live_value| live_value.expiry),
-        ExpiryChange::Clear => None,
-        ExpiryChange::At(at) => Some(at),
-    };
+    let expiry = expiry.apply(live_value.and_then(|live_value| live_value.expiry));
     RmwEffect::write(NewRow::register(value.to_vec(), encoding, expiry, now), reply)
 }
 

@@ -128,13 +128,7 @@ fn set<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
 
 /// `SETNX key value`.
 fn setnx<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
-    let set = Rmw::Set {
-        value: args.arg(2),
-        encoding: None,
-        condition: SetCondition::Nx,
-        expiry: ExpiryChange::Clear,
-        get: false,
-    };
+    let set = Rmw::set(args.arg(2), SetCondition::Nx, None);
     Ok(KeyOp::Rmw { rmw: set, reply: |reply| Reply::Integer((reply != RmwReply::Nil).into()) })
 }
 

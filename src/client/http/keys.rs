@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use gyre_cluster::rmw::context::CausalContext;
-use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use gyre_cluster::rmw::{Rmw, RmwReply, SetCondition};
 use gyre_commands::footprint::OUT_OF_MEMORY;
 use gyre_commands::siblings::parse_context;
 use gyre_commands::{CommandError, Environment};
@@ -191,18 +191,14 @@ async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Res
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, MAX_DATA_EXCEEDED));
     }
     let expiry = params.expiry(cx.now())?;
-    let conditional_set = |condition| {
-        let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-        Rmw::Set { value: &value, encoding: None, condition, expiry, get: false }
-    };
     let rmw = match (&context, condition) {
         (Some(context), _) => Rmw::SetSibling { context, value: &value, expiry },
         (None, Precondition::Unconditional) => {
             let version = cx.write(params.db, key, Some(&value), expiry).await?;
             return no_content(Some(version));
         }
-        (None, Precondition::KeyAbsent) => conditional_set(SetCondition::Nx),
-        (None, Precondition::KeyExists) => conditional_set(SetCondition::Xx),
+        (None, Precondition::KeyAbsent) => Rmw::set(&value, SetCondition::Nx, expiry),
+        (None, Precondition::KeyExists) => Rmw::set(&value, SetCondition::Xx, expiry),
         (None, Precondition::KeyHasVersion(version)) => Rmw::SetIfVersion { version, value: &value, expiry },
     };
     match cx.rmw(params.db, key, &rmw).await? {
