@@ -7,7 +7,10 @@ use crate::topology::REPLICATION_FACTOR_MAX;
 pub const REPLICAS_MAX: usize = REPLICATION_FACTOR_MAX as usize;
 
 /// How many replicas of a key must reply for a request to succeed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, strum::EnumString,
+)]
+#[strum(serialize_all = "UPPERCASE", ascii_case_insensitive)]
 pub enum Consistency {
     /// Any one replica.
     One,
@@ -25,24 +28,15 @@ impl Consistency {
         match self {
             Consistency::One => 1,
             Consistency::Quorum => replica_count / 2 + 1,
-            Consistency::All => {
-                if replica_count == 0 {
-                    1
-                } else {
-                    replica_count
-                }
-            }
+            Consistency::All if replica_count == 0 => 1,
+            Consistency::All => replica_count,
         }
     }
 
     /// The name the `CONSISTENCY` command uses.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Consistency::One => "ONE",
-            Consistency::Quorum => "QUORUM",
-            Consistency::All => "ALL",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// The encoding in peer messages.
@@ -68,7 +62,8 @@ impl Consistency {
 }
 
 /// Whether quorums are sloppy or strict when replicas are down.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::EnumString)]
+#[strum(serialize_all = "UPPERCASE", ascii_case_insensitive)]
 pub enum QuorumMode {
     /// The next nodes clockwise on the ring act as fallbacks for down replicas, and their replies count
     /// (Dynamo, section 4.6).
@@ -81,11 +76,8 @@ pub enum QuorumMode {
 impl QuorumMode {
     /// The name the `CONSISTENCY` command uses.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            QuorumMode::Sloppy => "SLOPPY",
-            QuorumMode::Strict => "STRICT",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

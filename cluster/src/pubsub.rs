@@ -51,7 +51,7 @@ fn should_match_patterns(kind: SubscriptionKind, channel: &[u8], pattern_cost: u
 pub type ChannelName = Arc<[u8]>;
 
 /// The kind of a subscription. Each kind is a separate namespace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 pub enum SubscriptionKind {
     /// A subscription to an ordinary channel (`SUBSCRIBE`, `PUBLISH`).
     Channel,

@@ -2,6 +2,7 @@
 //! [`extended`](crate::extended) parses extended-precision floats.
 
 use std::ops::Range;
+use std::str::FromStr;
 
 use gyre_protocol::Reply;
 use gyre_storage::parse_integer;
@@ -13,6 +14,12 @@ use crate::error::{CommandError, text_error};
 /// Whether `arg` equals `keyword`, such as the name of an option, ignoring case.
 pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     arg.eq_ignore_ascii_case(keyword.as_bytes())
+}
+
+/// Parses `arg` with the [`FromStr`] implementation of `T`. Returns `None` if that fails, or if `arg` is not
+/// UTF-8. For integers this is more lenient than [`parse_i64`]: it accepts `+1` and `01`.
+pub fn parse_text<T: FromStr>(arg: &[u8]) -> Option<T> {
+    str::from_utf8(arg).ok()?.parse().ok()
 }
 
 /// Parses a 64-bit integer in canonical decimal form, that is, without a plus sign, leading zeros or spaces.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 
-use crate::args::{is_keyword, parse_i64};
+use crate::args::{is_keyword, parse_at_least, parse_i64, parse_text};
 use crate::environment::Wait;
 use crate::error::{CommandError, CommandResult};
 use crate::keyspace::DynKeyspace;
@@ -121,9 +121,7 @@ async fn blocking_pop(
 
 /// `LMPOP numkeys key … LEFT|RIGHT [COUNT count]` and `ZMPOP numkeys key … MIN|MAX [COUNT count]`.
 async fn mpop(cx: &dyn DynKeyspace, args: Args<'_>, ends: PopCommands) -> CommandResult {
-    let numkeys =
-        parse_i64(args.arg(1)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
-    let numkeys = numkeys.ok_or(CommandError::text("ERR numkeys should be greater than 0"))?;
+    let numkeys = parse_at_least(1, args.arg(1), "ERR numkeys should be greater than 0")?;
     let direction_index =
         numkeys.checked_add(2).filter(|index| *index < args.len()).ok_or(CommandError::SYNTAX)?;
     let end = ends.pops.into_iter().find(|(keyword, _)| is_keyword(args.arg(direction_index), keyword));
@@ -168,9 +166,8 @@ async fn blocking_mpop(cx: &dyn DynKeyspace, args: &OwnedArgs, ends: PopCommands
 
 /// Parses a timeout in seconds. Returns `None` for 0, which means no limit.
 pub(crate) fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
-    let seconds: Option<f64> = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     let invalid_error = CommandError::text("ERR timeout is not a float or out of range");
-    match seconds {
+    match parse_text::<f64>(text) {
         Some(seconds) if seconds < 0.0 => Err(CommandError::text("ERR timeout is negative")),
         Some(0.0) => Ok(None),
         Some(seconds) => Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| invalid_error),

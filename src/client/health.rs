@@ -7,7 +7,8 @@ use gyre_cluster::ring::Coverage;
 
 use crate::worker::node::Node;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
 pub enum HealthState {
     /// As seen from this node, every slot has a majority of replicas that respond and accept writes.
     #[default]
@@ -24,23 +25,9 @@ pub enum HealthState {
 }
 
 impl HealthState {
-    pub const ALL: [HealthState; 5] = [
-        HealthState::Ok,
-        HealthState::Bootstrapping,
-        HealthState::Starting,
-        HealthState::Unavailable,
-        HealthState::Failed,
-    ];
-
     /// The name shown to operators.
-    pub const fn name(self) -> &'static str {
-        match self {
-            HealthState::Ok => "ok",
-            HealthState::Bootstrapping => "bootstrapping",
-            HealthState::Starting => "starting",
-            HealthState::Unavailable => "unavailable",
-            HealthState::Failed => "failed",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -12,7 +12,7 @@ use gyre_storage::FsyncPolicy;
 use super::memory::MEMORY_BYTES_MIN;
 pub use super::setting::Setting;
 use super::setting::SettingScope;
-use super::value::{ClientMode, LogFormat, LogLevel, SecretString, TlsClientAuth, endpoint, size, yes_no};
+use super::value::{SecretString, endpoint, size, yes_no};
 use super::{Addresses, Config, NotificationFlags, PEER_PORT_OFFSET};
 
 /// Looks up a setting by name, ignoring case.
@@ -119,7 +119,7 @@ pub static SETTINGS: &[Setting] = &[
         tls_ca_cert_file, show_path, path),
     plain!("tls-auth-clients" "yes|no|optional" "one of the following: 'yes', 'no', 'optional'" Node,
         "Whether TLS clients must present a certificate", tls_auth_clients,
-        |mode: &TlsClientAuth| mode.name().to_string(), TlsClientAuth::parse),
+        show, parse),
     plain!("tls-cluster" "yes|no" "'yes' or 'no'" Startup,
         "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster, show_yes_no, yes_no),
     plain!("tls-cluster-ca-cert-file" "FILE" "a file" Startup,
@@ -181,13 +181,13 @@ pub static SETTINGS: &[Setting] = &[
         "TCP keepalive interval of client connections; 0 disables keepalive",
         tcp_keepalive_seconds, show, seconds),
     plain!("read-consistency" "LEVEL" "one, quorum or all" Cluster, "Default consistency level of reads; a connection can override it",
-        read_consistency, show_level, level),
+        read_consistency, show_level, parse),
     plain!("write-consistency" "LEVEL" "one, quorum or all" Cluster,
-        "Default consistency level of writes; a connection can override it", write_consistency, show_level, level),
+        "Default consistency level of writes; a connection can override it", write_consistency, show_level, parse),
     plain!("quorum-mode" "MODE" "sloppy or strict" Cluster,
         "Default quorum mode, which a connection can override: sloppy (other nodes replace replicas \
          that are down) or strict (only the key's own replicas count)",
-        quorum_mode, |mode: &QuorumMode| mode.name().to_ascii_lowercase(), quorum_mode),
+        quorum_mode, |mode: &QuorumMode| mode.name().to_ascii_lowercase(), parse),
     plain!("tracking-staleness-ms" "MS" "a number of milliseconds from 100 to 60000" Node,
         "Maximum time for which a value in a client's cache (CLIENT TRACKING) may be out of date before the \
          client receives an invalidation",
@@ -241,7 +241,7 @@ pub static SETTINGS: &[Setting] = &[
         |text| integer_in_range(text, INTERVAL_MS_MIN, INTERVAL_MS_MAX)),
     plain!("client-mode" "MODE" "standalone or cluster" Node,
         "Server mode that HELLO and INFO report (standalone or cluster); CLUSTER commands work in both modes",
-        client_mode, |mode: &ClientMode| mode.name().to_string(), ClientMode::parse),
+        client_mode, show, parse),
     setting!("http-port" "PORT" "a port, 0 to 65535" Startup,
         "HTTP port for /kv, /metrics and /healthz; 0 disables HTTP. A configured port is opened on the \
          addresses in bind, whereas the default port is opened only on loopback",
@@ -249,11 +249,11 @@ pub static SETTINGS: &[Setting] = &[
     |config, text| { config.http_port = Some(text.parse().ok()?); Some(()) }),
     plain!("tls-http-port" "PORT" "a port, 0 to 65535" Startup,
         "HTTPS port for the same endpoints as http-port, opened on the addresses in bind; 0 disables HTTPS",
-        tls_http_port, show, |text: &str| text.parse().ok()),
+        tls_http_port, show, parse),
     plain!("log-level" "LEVEL" "error, warn, info, debug or trace" Node, "Log verbosity", log_level,
-        |level: &LogLevel| level.name().to_string(), LogLevel::parse),
+        show, parse),
     plain!("log-format" "FORMAT" "text or json" Startup, "Format of log lines", log_format,
-        |format: &LogFormat| format.name().to_string(), LogFormat::parse),
+        show, parse),
     plain!("max-clock-skew" "MS" "a number of milliseconds from 1 to 3600000" Startup,
         "Maximum tolerated offset between the clocks of nodes. If a node's clock \
          differs from the median of all clocks by more than this, the node uses the median instead. \
@@ -302,6 +302,10 @@ fn set_client_port(config: &mut Config, change: impl FnOnce(&mut Config)) {
 
 fn show<T: ToString>(value: &T) -> String {
     value.to_string()
+}
+
+fn parse<T: std::str::FromStr>(text: &str) -> Option<T> {
+    text.parse().ok()
 }
 
 fn show_yes_no(value: &bool) -> String {
@@ -390,16 +394,6 @@ fn host(text: &str) -> Option<String> {
 fn seeds(text: &str) -> Option<Vec<Endpoint>> {
     let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
     entries.map(|entry| endpoint(entry, Config::default().peer_port)).collect()
-}
-
-fn level(text: &str) -> Option<Consistency> {
-    let levels = [Consistency::One, Consistency::Quorum, Consistency::All];
-    levels.into_iter().find(|level| text.eq_ignore_ascii_case(level.name()))
-}
-
-fn quorum_mode(text: &str) -> Option<QuorumMode> {
-    let modes = [QuorumMode::Sloppy, QuorumMode::Strict];
-    modes.into_iter().find(|mode| text.eq_ignore_ascii_case(mode.name()))
 }
 
 fn fsync(text: &str) -> Option<FsyncPolicy> {

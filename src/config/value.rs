@@ -118,7 +118,8 @@ impl fmt::Display for OutputLimits {
 }
 
 /// The server mode that HELLO and INFO report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase", ascii_case_insensitive)]
 pub enum ClientMode {
     /// `redis_mode:standalone`, `cluster_enabled:0`: client libraries do not switch to cluster mode.
     Standalone,
@@ -127,7 +128,8 @@ pub enum ClientMode {
 }
 
 /// Whether TLS clients must present a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase", ascii_case_insensitive)]
 pub enum TlsClientAuth {
     /// A certificate is required.
     Yes,
@@ -138,7 +140,8 @@ pub enum TlsClientAuth {
 }
 
 /// Log verbosity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase", ascii_case_insensitive)]
 pub enum LogLevel {
     /// Failures only.
     Error,
@@ -153,37 +156,13 @@ pub enum LogLevel {
 }
 
 /// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase", ascii_case_insensitive)]
 pub enum LogFormat {
     /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,
-}
-
-/// Implements `name` and a case-insensitive `parse` for enums.
-macro_rules! named {
-    ($($kind:ident { $($variant:ident = $name:literal),+ $(,)? })+) => {$(
-        impl $kind {
-            /// Parses a variant's name, ignoring case.
-            pub fn parse(text: &str) -> Option<$kind> {
-                $(if text.eq_ignore_ascii_case($name) { return Some($kind::$variant); })+
-                None
-            }
-
-            /// The name of the variant.
-            pub const fn name(self) -> &'static str {
-                match self { $($kind::$variant => $name),+ }
-            }
-        }
-    )+};
-}
-
-named! {
-    TlsClientAuth { Yes = "yes", No = "no", Optional = "optional" }
-    ClientMode { Standalone = "standalone", Cluster = "cluster" }
-    LogLevel { Error = "error", Warn = "warn", Info = "info", Debug = "debug", Trace = "trace" }
-    LogFormat { Text = "text", Json = "json" }
 }
 
 /// Parses a size in Redis's units, ignoring case: `1k` is 1,000 bytes and `1kb` is 1,024; likewise `m`, `mb`,

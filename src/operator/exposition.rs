@@ -12,6 +12,7 @@ use gyre_cluster::transition::TransitionProgress;
 use gyre_storage::{HintCounts, StoreStats};
 use prometheus::core::Collector;
 use prometheus::proto::{Bucket, Histogram as HistogramProto, Metric, MetricType};
+use strum::VariantArray;
 
 use self::families::{MetricFamilies, float, metric_with_labels};
 use crate::client::health::{Health, HealthState};
@@ -139,7 +140,11 @@ fn add_node_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
         snapshot.health.state,
         "1 for the node's current health state, 0 for the other states; /healthz explains the current state.",
     );
-    let states = HealthState::ALL.map(|state| ([("state", state.name())], u64::from(state == current_state)));
+    let states = Vec::from_iter(
+        HealthState::VARIANTS
+            .iter()
+            .map(|&state| ([("state", state.name())], u64::from(state == current_state))),
+    );
     out.gauges("gyre_health", help, states.iter().map(|(labels, value)| (&labels[..], *value)));
     let without_quorum = snapshot.health.coverage.assigned_slots - snapshot.health.coverage.majority_slots;
     out.gauge(

@@ -87,7 +87,8 @@ const PERSISTED_BOUND_LEAD_MS_MAX: u64 = 1_000;
 const TOLERATED_ERROR_US: u64 = 50_000;
 
 /// The state of this node's wall clock relative to its peers' clocks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum ClockState {
     /// The node has just started, and has not yet compared its clock with enough peers to have a cluster
     /// time.
@@ -104,13 +105,8 @@ pub enum ClockState {
 
 impl ClockState {
     /// The name used in status reports.
-    pub const fn name(self) -> &'static str {
-        match self {
-            ClockState::Settling => "settling",
-            ClockState::Agreed => "agreed",
-            ClockState::Outvoted => "outvoted",
-            ClockState::Unconfirmed => "unconfirmed",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use crate::time::MonoMicros;
 
 /// The delay of [`Timers::schedule_soon`]. It lets a task process all inputs that arrive during the delay in
@@ -13,7 +15,7 @@ const BATCH_WINDOW: Duration = Duration::from_millis(2);
 const RESCHEDULE_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// A background task of the control plane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(super) enum Task {
     /// Cluster bootstrap.
     Bootstrap,
@@ -57,25 +59,7 @@ pub(super) struct Timers(Vec<(Task, MonoMicros)>);
 impl Timers {
     /// Schedules every task for `now`.
     pub(super) fn new(now: MonoMicros) -> Timers {
-        let tasks = [
-            Task::Bootstrap,
-            Task::CompareClocks,
-            Task::Gossip,
-            Task::Hints,
-            Task::Repair,
-            Task::ReleaseRepairResults,
-            Task::Sweep,
-            Task::Evict,
-            Task::TombstoneGc,
-            Task::RetentionFloor,
-            Task::MemberExpiry,
-            Task::CountKeys,
-            Task::Salvage,
-            Task::ReclaimSpace,
-            Task::RingTransition,
-            Task::PollChangedKeys,
-        ];
-        Timers(tasks.map(|task| (task, now)).into())
+        Timers(Task::VARIANTS.iter().map(|&task| (task, now)).collect())
     }
 
     pub(super) fn next_due_task(&self, now: MonoMicros) -> Option<Task> {

@@ -37,16 +37,16 @@ const DIGESTS_PER_MESSAGE_ESTIMATE: usize = 2_600;
 pub(super) const DIGEST_BYTES_MAX: usize = 40;
 
 /// The step of the three-way gossip exchange.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 pub enum GossipStep {
     /// The first step, in which the initiator sends its digests.
-    Syn,
+    Syn = 1,
     /// The reply. It contains the entries that the initiator lacks. It also contains the responder's digest
     /// of a member in two cases: if the responder has a newer heartbeat of that member than the initiator, or
     /// if the responder lacks some of that member's entries.
-    Ack,
+    Ack = 2,
     /// The final step: the entries that the responder lacks.
-    Ack2,
+    Ack2 = 3,
 }
 
 /// A summary of the sender's knowledge of one member. Unlike the digest of a record, it is not a hash.
@@ -87,11 +87,7 @@ pub struct GossipMessage {
 impl GossipMessage {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(match self.step {
-            GossipStep::Syn => 1,
-            GossipStep::Ack => 2,
-            GossipStep::Ack2 => 3,
-        });
+        out.push(self.step as u8);
         put_varint(out, self.topology_fingerprint.epoch);
         out.extend_from_slice(&self.topology_fingerprint.digest.to_le_bytes());
         let mut previous_id = 0u64;
@@ -141,12 +137,7 @@ impl GossipMessage {
             return Err(Malformed);
         }
         let mut reader = Reader::new(bytes);
-        let step = match reader.u8()? {
-            1 => GossipStep::Syn,
-            2 => GossipStep::Ack,
-            3 => GossipStep::Ack2,
-            _ => return Err(Malformed),
-        };
+        let step = GossipStep::from_repr(reader.u8()?.into()).ok_or(Malformed)?;
         let topology_fingerprint = TopologyFingerprint { epoch: reader.varint()?, digest: reader.u64()? };
         let mut previous_id = 0u64;
         let mut id = |reader: &mut Reader<'_>| {

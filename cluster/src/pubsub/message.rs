@@ -123,7 +123,7 @@ impl<'a> PubSubMessage<'a> {
             },
             code::BARRIER => PubSubMessage::Barrier,
             code::PUBLISH | code::DELIVER | code::SUBSCRIBER_COUNT | code::CHANNEL_NAMES => {
-                let kind = kind_of(reader.u8()?)?;
+                let kind = SubscriptionKind::from_repr(reader.u8()?.into()).ok_or(Malformed)?;
                 let channel = reader.length_prefixed()?;
                 let tail = reader.take_remaining();
                 match code {
@@ -173,11 +173,4 @@ fn put_request(out: &mut Vec<u8>, code: u8, kind: SubscriptionKind, channel: &[u
     out.extend([code, kind as u8]);
     put_length_prefixed(out, channel);
     out.extend_from_slice(tail);
-}
-
-fn kind_of(code: u8) -> Result<SubscriptionKind, Malformed> {
-    [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard]
-        .into_iter()
-        .find(|kind| *kind as u8 == code)
-        .ok_or(Malformed)
 }

@@ -45,7 +45,8 @@ impl fmt::Display for Endpoint {
 }
 
 /// A member's lifecycle state ([`Topology::state`](super::Topology::state)).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum MemberState {
     /// The member has been admitted to an existing cluster. It coordinates requests, but owns no slots yet.
     Joining,
@@ -64,13 +65,8 @@ pub enum MemberState {
 impl MemberState {
     /// The name used in commands and documentation.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            MemberState::Joining => "joining",
-            MemberState::Active => "active",
-            MemberState::Leaving => "leaving",
-            MemberState::Left => "left",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -53,7 +53,10 @@ pub struct Layout {
 }
 
 /// The phase of a ring transition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "lowercase")]
 pub enum TransitionPhase {
     /// The new owners copy the data of the slots that they will own. Requests still go to the old owners
     /// only.
@@ -147,11 +150,8 @@ impl Layout {
 impl TransitionPhase {
     /// The name shown to operators.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            TransitionPhase::Streaming => "streaming",
-            TransitionPhase::Joint => "joint",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{CHUNK_BYTES, parse_integer};
 
-use crate::args::{is_keyword, parse_i64};
+use crate::args::{is_keyword, parse_i64, parse_text};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
@@ -95,7 +95,7 @@ fn parse(args: &OwnedArgs, bytes_max: u64) -> Result<Vec<BitSubcommand>, Command
             3.. if is_keyword(keyword, "set") => (BitAction::Set, 3),
             3.. if is_keyword(keyword, "incrby") => (BitAction::Add, 3),
             1.. if is_keyword(keyword, "overflow") => {
-                overflow = parse_overflow(remaining_args.next().unwrap_or_default())?;
+                overflow = remaining_args.next().and_then(parse_text).ok_or(BAD_OVERFLOW)?;
                 continue;
             }
             _ => return Err(CommandError::SYNTAX),
@@ -106,13 +106,6 @@ fn parse(args: &OwnedArgs, bytes_max: u64) -> Result<Vec<BitSubcommand>, Command
         subcommands.push(BitSubcommand { field, action, overflow, operand });
     }
     Ok(subcommands)
-}
-
-fn parse_overflow(keyword: &[u8]) -> Result<Overflow, CommandError> {
-    [("wrap", Overflow::Wrap), ("sat", Overflow::Saturate), ("fail", Overflow::Fail)]
-        .into_iter()
-        .find_map(|(name, overflow)| is_keyword(keyword, name).then_some(overflow))
-        .ok_or(BAD_OVERFLOW)
 }
 
 /// Parses a type and an offset. For example, `i8 100` is the signed 8-bit field at bit offset 100. An offset

@@ -122,7 +122,8 @@ fn count_masked_ones((byte, mask): (u8, u8)) -> u64 {
 }
 
 /// The operation of a `BITOP`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
+#[strum(ascii_case_insensitive)]
 pub(crate) enum BitOperation {
     And,
     Or,
@@ -130,19 +131,6 @@ pub(crate) enum BitOperation {
     Xor,
     /// Inverts its single source.
     Not,
-}
-
-impl BitOperation {
-    pub(crate) fn from_name(name: &[u8]) -> Option<BitOperation> {
-        [
-            ("and", BitOperation::And),
-            ("or", BitOperation::Or),
-            ("xor", BitOperation::Xor),
-            ("not", BitOperation::Not),
-        ]
-        .into_iter()
-        .find_map(|(word, operation)| name.eq_ignore_ascii_case(word.as_bytes()).then_some(operation))
-    }
 }
 
 /// The result of a `BITOP`, built from one source at a time. Shorter sources are padded with zeros.
@@ -250,8 +238,8 @@ mod tests {
         assert_eq!(combine(BitOperation::And, &[b"a".to_vec(), b"abc".to_vec()]), b"a\0\0");
         assert_eq!(combine(BitOperation::Not, &[b"\x0f".to_vec()]), b"\xf0");
         assert_eq!(combine(BitOperation::Or, &[vec![], vec![]]), b"");
-        assert_eq!(BitOperation::from_name(b"xOr"), Some(BitOperation::Xor));
-        assert_eq!(BitOperation::from_name(b"nand"), None);
+        assert_eq!("xOr".parse().ok(), Some(BitOperation::Xor));
+        assert_eq!("nand".parse::<BitOperation>().ok(), None);
     }
 
     fn naive_bits(bytes: &[u8], start: u64, end: u64) -> Vec<bool> {

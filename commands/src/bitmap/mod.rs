@@ -6,7 +6,7 @@ pub(crate) mod bits;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{Record, StringEncoding, UnixMillis};
 
-use crate::args::{is_keyword, number, parse_i64};
+use crate::args::{is_keyword, number, parse_i64, parse_text};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
@@ -127,7 +127,7 @@ fn bitpos<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
 
 /// `BITOP AND|OR|XOR|NOT destination key …`.
 async fn bitop(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
-    let operation = BitOperation::from_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
+    let operation: BitOperation = parse_text(args.get(1)).ok_or(CommandError::SYNTAX)?;
     if operation == BitOperation::Not && args.len() != 4 {
         return Err(BITOP_NOT_NEEDS_SINGLE_SOURCE);
     }

@@ -21,7 +21,7 @@ pub struct BitField {
 }
 
 /// The operation of a subcommand.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 pub enum BitAction {
     /// `GET`: replies with the value.
     Get,
@@ -32,11 +32,13 @@ pub enum BitAction {
 }
 
 /// How to handle a number that does not fit in the field.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr, strum::EnumString)]
+#[strum(ascii_case_insensitive)]
 pub enum Overflow {
     /// Keep the low bits.
     Wrap,
     /// Clamp to the field's minimum or maximum.
+    #[strum(serialize = "sat")]
     Saturate,
     /// Write nothing, and reply with nil.
     Fail,
@@ -130,12 +132,10 @@ impl BitSubcommand {
         let (offset, operand) = number_bytes.split_first_chunk()?;
         let (operand, _) = operand.split_first_chunk()?;
         let is_signed = [false, true].get(usize::from(signed_flag)).copied()?;
-        let actions = [BitAction::Get, BitAction::Set, BitAction::Add];
-        let overflows = [Overflow::Wrap, Overflow::Saturate, Overflow::Fail];
         (1..=63 + signed_flag).contains(&bits).then_some(BitSubcommand {
             field: BitField { is_signed, bits, offset: u64::from_le_bytes(*offset) },
-            action: *actions.get(usize::from(action))?,
-            overflow: *overflows.get(usize::from(overflow))?,
+            action: BitAction::from_repr(usize::from(action))?,
+            overflow: Overflow::from_repr(usize::from(overflow))?,
             operand: i64::from_le_bytes(*operand),
         })
     }

@@ -83,9 +83,9 @@ fn invalid_rules_are_rejected_with_redis_error_messages() {
         ("(foo)", "(foo)", syntax_error),
         ("(on)", "(on)", syntax_error),
         ("<p", "<p", "The password you are trying to remove from the user does not exist"),
-        ("#12", "#12", RuleError::InvalidPasswordHash.text()),
-        ("~* ~a", "~a", RuleError::PatternAfterAllKeys.text()),
-        ("&* &a", "&a", RuleError::PatternAfterAllChannels.text()),
+        ("#12", "#12", &RuleError::InvalidPasswordHash.to_string()),
+        ("~* ~a", "~a", &RuleError::PatternAfterAllKeys.to_string()),
+        ("&* &a", "&a", &RuleError::PatternAfterAllChannels.to_string()),
     ] {
         let error = with_rules(&User::new(b"u"), rules).unwrap_err();
         assert_eq!(error, format!("ERR Error in ACL SETUSER modifier '{rule}': {text}"), "{rules}");

@@ -96,7 +96,7 @@ impl User {
     pub fn apply_all<'r>(&mut self, rules: impl IntoIterator<Item = &'r [u8]>) -> Result<(), String> {
         for rule in merge_selector_rules(rules)? {
             self.apply(&rule).map_err(|error| {
-                format!("ERR Error in ACL SETUSER modifier '{}': {}", printable(&rule), error.text())
+                format!("ERR Error in ACL SETUSER modifier '{}': {error}", printable(&rule))
             })?;
         }
         Ok(())
@@ -271,7 +271,7 @@ impl User {
         let Some((id, rules)) = bytes.split_first_chunk() else { return User::new(name) };
         let mut user = User { id: UserId(u64::from_be_bytes(*id)), ..User::new(name) };
         let mut lines = rules.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b' '));
-        let warn = |error: RuleError| tracing::warn!(user = %String::from_utf8_lossy(name), "ignoring a stored ACL rule: {}", error.text());
+        let warn = |error: RuleError| tracing::warn!(user = %String::from_utf8_lossy(name), "ignoring a stored ACL rule: {error}");
         for rule in lines.next().into_iter().flatten() {
             let result = if matches!(rule, [b'+' | b'-', ..]) {
                 user.root_selector.apply_stored(rule)

@@ -2,7 +2,7 @@
 
 use gyre_cluster::level::Consistency;
 use gyre_commands::CommandError;
-use gyre_commands::args::{is_keyword, printable};
+use gyre_commands::args::{is_keyword, parse_text, printable};
 use gyre_commands::error::text_error;
 
 /// Parses one of two keywords, such as `ON` or `OFF`. Returns `true` for `true_keyword` and `false` for
@@ -17,12 +17,9 @@ pub fn parse_switch(argument: &[u8], true_keyword: &str, false_keyword: &str) ->
 
 /// Parses the name of a consistency level, ignoring case.
 pub fn parse_level(name: &[u8]) -> Result<Consistency, CommandError> {
-    [Consistency::One, Consistency::Quorum, Consistency::All]
-        .into_iter()
-        .find(|level| is_keyword(name, level.name()))
-        .ok_or_else(|| {
-            text_error(format!("ERR unknown consistency level '{}', use ONE, QUORUM or ALL", printable(name)))
-        })
+    parse_text(name).ok_or_else(|| {
+        text_error(format!("ERR unknown consistency level '{}', use ONE, QUORUM or ALL", printable(name)))
+    })
 }
 
 /// The maximum length of a client's name, library name or library version. The length is limited because logs

@@ -161,7 +161,7 @@ fn hello_reply(settings: &SessionSettings, config: &Config) -> Reply {
         ("version", Reply::text(REDIS_VERSION)),
         ("proto", Reply::Integer(proto)),
         ("id", number(settings.id)),
-        ("mode", Reply::text(config.client_mode.name())),
+        ("mode", Reply::text(config.client_mode.to_string())),
         ("role", Reply::text("master")),
         ("modules", Reply::Array(Vec::new())),
     ])

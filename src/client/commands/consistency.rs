@@ -2,7 +2,7 @@
 
 use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
-use gyre_commands::args::is_keyword;
+use gyre_commands::args::{is_keyword, parse_text};
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 
@@ -71,10 +71,8 @@ fn parse(args: Args<'_>) -> Result<LevelOptions, CommandError> {
             has_read_keyword = true;
         } else if is_keyword(arg, "WRITE") {
             has_write_keyword = true;
-        } else if is_keyword(arg, QuorumMode::Sloppy.name()) {
-            options.quorum_mode = Some(QuorumMode::Sloppy);
-        } else if is_keyword(arg, QuorumMode::Strict.name()) {
-            options.quorum_mode = Some(QuorumMode::Strict);
+        } else if let Some(quorum_mode) = parse_text(arg) {
+            options.quorum_mode = Some(quorum_mode);
         } else {
             let level = parse_level(arg)?;
             let applies_to_both = !has_read_keyword && !has_write_keyword;

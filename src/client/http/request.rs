@@ -5,9 +5,7 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use gyre_cluster::level::QuorumMode;
 use gyre_cluster::message::Levels;
-use gyre_commands::args::is_keyword;
 use gyre_storage::{Hlc, UnixMillis, Version};
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName, HeaderValue};
@@ -96,10 +94,7 @@ impl QueryParams {
                 let level = parse_level(value).ok()?;
                 (self.levels.read, self.levels.write) = (level, level);
             }
-            "mode" => {
-                let modes = [QuorumMode::Sloppy, QuorumMode::Strict];
-                self.levels.quorum_mode = modes.into_iter().find(|mode| is_keyword(value, mode.name()))?;
-            }
+            "mode" => self.levels.quorum_mode = text.parse().ok()?,
             "db" => self.db = text.parse().ok().filter(|db| usize::from(*db) < self.database_count)?,
             "ttl" => self.ttl_ms = Some(text.parse::<u64>().ok().filter(|&ttl| ttl > 0)?.checked_mul(1_000)?),
             "px" => self.ttl_ms = Some(text.parse().ok().filter(|&ttl| ttl > 0)?),
@@ -214,7 +209,7 @@ pub fn credentials(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
 
 #[cfg(test)]
 mod tests {
-    use gyre_cluster::level::Consistency;
+    use gyre_cluster::level::{Consistency, QuorumMode};
 
     use super::*;
 

@@ -16,6 +16,7 @@ use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
+use gyre_commands::args::parse_text;
 use gyre_commands::error::ErrorCode;
 use gyre_commands::{CommandSpec, KeyFlags, ServerCommand, Traits, table};
 use gyre_protocol::{Args, OwnedArgs};
@@ -131,7 +132,7 @@ impl AofReplay {
         if let [name, db] = argv.as_slice()
             && is_command(name, ServerCommand::Select)
         {
-            self.db = parse_number(db).unwrap_or(self.db);
+            self.db = parse_text(db).unwrap_or(self.db);
         }
         postpone_expiry_argument(&mut argv);
         Cmd::new().arg(&argv).write_packed_command(&mut self.encoded_commands);
@@ -244,7 +245,7 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
         .keys(args)
         .filter(|(_, flags)| !flags.contains(KeyFlags::RO) || command.has(Traits::WRITES_READ_ONLY_KEYS));
     let mut keys = Vec::from_iter(keys.map(|(index, _)| (db, args.arg(index))));
-    if let Some(target_db) = command.target_db_argument(args).and_then(parse_number)
+    if let Some(target_db) = command.target_db_argument(args).and_then(parse_text)
         && let Some((_, key)) = keys.pop()
     {
         // The only key of a command such as MOVE is both its source and its destination.
@@ -283,17 +284,13 @@ fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
         && let Some(time) = argv.get_mut(index)
     {
         // A negative time is in the past, so treat it as 0.
-        let expiry_ms = parse_number(time).unwrap_or(0).saturating_mul(unit_ms);
+        let expiry_ms = parse_text::<u64>(time).unwrap_or(0).saturating_mul(unit_ms);
         *time = (postponed_expiry_ms(expiry_ms) / unit_ms).to_string().into_bytes();
     }
 }
 
 fn is_command(name: &[u8], command: ServerCommand) -> bool {
     table::lookup(name).is_some_and(|spec| spec.is(command))
-}
-
-fn parse_number(arg: &[u8]) -> Option<u64> {
-    std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The filters that select connections for `CLIENT LIST` and `CLIENT KILL`.
 
 use gyre_commands::CommandError;
-use gyre_commands::args::{is_keyword, printable};
+use gyre_commands::args::{is_keyword, parse_text, printable};
 use gyre_commands::error::text_error;
 use gyre_protocol::{Args, parse_i64};
 
@@ -9,11 +9,13 @@ use crate::client::commands::args::parse_switch;
 use crate::client::registry::ClientEntry;
 
 /// Redis's client types. In Gyre, a connection is always `Normal` or `Pubsub`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
+#[strum(ascii_case_insensitive)]
 pub enum ClientKind {
     /// An ordinary client.
     Normal,
     /// In Redis, the connection of a replica, which receives the replication stream.
+    #[strum(serialize = "replica", serialize = "slave")]
     Replica,
     /// In Redis, the connection of a master, which sends the replication stream.
     Master,
@@ -29,13 +31,7 @@ impl ClientKind {
 
     /// Parses the argument of a `TYPE` option.
     pub fn parse(name: &[u8]) -> Result<ClientKind, CommandError> {
-        match () {
-            () if is_keyword(name, "normal") => Ok(ClientKind::Normal),
-            () if is_keyword(name, "replica") || is_keyword(name, "slave") => Ok(ClientKind::Replica),
-            () if is_keyword(name, "master") => Ok(ClientKind::Master),
-            () if is_keyword(name, "pubsub") => Ok(ClientKind::Pubsub),
-            () => Err(text_error(format!("ERR Unknown client type '{}'", printable(name)))),
-        }
+        parse_text(name).ok_or_else(|| text_error(format!("ERR Unknown client type '{}'", printable(name))))
     }
 }
 

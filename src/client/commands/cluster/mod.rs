@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::{Member, Topology};
-use gyre_commands::args::printable;
+use gyre_commands::args::{parse_text, printable};
 use gyre_commands::error::text_error;
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
@@ -91,8 +91,7 @@ pub fn replicas(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
 
 /// Finds the member with the 40-digit node ID `id`.
 fn find_node<'v>(view: &'v AdvertisedCluster, id: &[u8]) -> Result<&'v AdvertisedNode, CommandError> {
-    let parsed_id = std::str::from_utf8(id).ok().and_then(|id| id.parse::<NodeId>().ok());
-    parsed_id
+    parse_text(id)
         .and_then(|id| view.node(id))
         .ok_or_else(|| text_error(format!("ERR Unknown node {}", printable(id))))
 }

@@ -12,7 +12,7 @@ use gyre_cluster::control::ControlInput;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::Topology;
-use gyre_commands::args::is_keyword;
+use gyre_commands::args::{is_keyword, parse_text};
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
@@ -44,7 +44,7 @@ pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
         (3, option) if is_keyword(option, "STATUS") => return Ok(repair::reply(node)),
         (3, option) if is_keyword(option, "ALL") => ControlInput::RepairEverywhere(SlotSet::all()),
         (4, option) if is_keyword(option, "SLOT") => {
-            let slot = std::str::from_utf8(args.arg(3)).ok().and_then(|text| text.parse::<u16>().ok());
+            let slot = parse_text::<u16>(args.arg(3));
             let slot = slot.filter(|slot| *slot < SLOTS).ok_or(CommandError::text("ERR Invalid slot"))?;
             ControlInput::RepairEverywhere(SlotSet::from_ranges(&[SlotRange { first: slot, last: slot }]))
         }

@@ -7,7 +7,7 @@ use gyre_cluster::gossip::Liveness;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::{Directive, Member, MemberState, Topology, TransitionPhase};
 use gyre_cluster::transition::TransitionProgress;
-use gyre_commands::args::{is_keyword, number};
+use gyre_commands::args::{is_keyword, number, parse_text};
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::Version;
@@ -33,7 +33,7 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
             leave(node, member, true)
         }
         [arg, factor] if is_keyword(arg, "FACTOR") => update_topology(node, |topology, version| {
-            let factor = parse_number(factor).ok_or("the replication factor must be from 1 to 7")?;
+            let factor = parse_text(factor).ok_or("the replication factor must be from 1 to 7")?;
             let is_valid = topology.set_replication_factor(version, factor);
             is_valid.then_some(()).ok_or_else(|| "the replication factor must be from 1 to 7".into())
         }),
@@ -147,7 +147,7 @@ fn set_vnodes_or_rack(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandR
         for pair in options.chunks(2) {
             match *pair {
                 [arg, value] if is_keyword(arg, "VNODES") => {
-                    vnodes = parse_number(value).ok_or("VNODES must be from 1 to 4096")?;
+                    vnodes = parse_text(value).ok_or("VNODES must be from 1 to 4096")?;
                 }
                 [arg, value] if is_keyword(arg, "RACK") => {
                     let name = str::from_utf8(value).ok().and_then(rack_or_cluster_name);
@@ -204,10 +204,6 @@ fn find_member<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, St
             first.id, second.id
         )),
     }
-}
-
-fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
-    std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
 /// A one-line description of the current ring transition: its step, its progress, and what it is waiting for.

@@ -75,7 +75,7 @@ fn server(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
     text.field("redis_git_sha1", "00000000");
     text.field("redis_git_dirty", 0);
     text.field("redis_build_id", "0");
-    text.field("redis_mode", config.client_mode.name());
+    text.field("redis_mode", config.client_mode);
     text.field(
         "os",
         format_args!("{} {} {}", os_name(), ProcessStats::read().kernel_version, std::env::consts::ARCH),

@@ -1,8 +1,10 @@
 //! The sections of `INFO`, and how a request selects them.
 
 use gyre_commands::args::is_keyword;
+use strum::VariantArray;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The variants are in output order, and their names are the section names that `INFO` accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr, VariantArray)]
 pub enum Section {
     /// The process and its version.
     Server,
@@ -33,33 +35,16 @@ pub enum Section {
     Keyspace,
 }
 
-/// All sections in output order, each with its name and whether it is included by default.
-const SECTIONS: [(Section, &str, bool); 14] = [
-    (Section::Server, "server", true),
-    (Section::Gyre, "gyre", true),
-    (Section::Clients, "clients", true),
-    (Section::Memory, "memory", true),
-    (Section::Persistence, "persistence", true),
-    (Section::Stats, "stats", true),
-    (Section::Replication, "replication", true),
-    (Section::Cpu, "cpu", true),
-    (Section::Modules, "modules", true),
-    (Section::Commandstats, "commandstats", false),
-    (Section::Errorstats, "errorstats", true),
-    (Section::Latencystats, "latencystats", false),
-    (Section::Cluster, "cluster", true),
-    (Section::Keyspace, "keyspace", true),
-];
-
 /// The sections that the arguments of `INFO` select, each once, in output order. Unknown names are ignored.
 pub fn selected(names: &[&[u8]]) -> Vec<Section> {
     let is_requested = |name: &str| names.iter().any(|given_name| is_keyword(given_name, name));
     let (wants_all, wants_default) =
         (is_requested("all") || is_requested("everything"), names.is_empty() || is_requested("default"));
-    let wanted_sections = SECTIONS
-        .iter()
-        .filter(|(_, name, is_default)| wants_all || (wants_default && *is_default) || is_requested(name));
-    wanted_sections.map(|(section, _, _)| *section).collect()
+    let is_wanted = |section: &Section| {
+        let is_default = !matches!(section, Section::Commandstats | Section::Latencystats);
+        wants_all || (wants_default && is_default) || is_requested(section.as_ref())
+    };
+    Section::VARIANTS.iter().copied().filter(is_wanted).collect()
 }
 
 #[cfg(test)]
@@ -74,7 +59,7 @@ mod tests {
     fn each_selected_section_appears_once_and_in_a_fixed_order() {
         assert_eq!(sections_for("memory SERVER memory"), [Section::Server, Section::Memory]);
         assert_eq!(sections_for("nosuch"), []);
-        assert_eq!(sections_for("all").len(), SECTIONS.len());
+        assert_eq!(sections_for("all").len(), Section::VARIANTS.len());
         assert_eq!(sections_for("everything"), sections_for("all"));
     }
 
