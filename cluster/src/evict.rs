@@ -159,7 +159,7 @@ pub struct Evictor {
     status: EvictionStatus,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Round {
     started_at: MonoMicros,
     /// The slots for which this node is the primary.
@@ -206,16 +206,8 @@ impl Evictor {
         if self.round.is_none() && limit.bytes > 0 && is_due {
             self.bytes_written_at_round_start = bytes_written;
             let (started_at, primary_slots) = (now.mono, primary_slots());
-            self.round = Some(Round {
-                started_at,
-                primary_slots,
-                measure_cursor: Some(0),
-                total_bytes: 0,
-                primary_bytes: 0,
-                persistent_bytes: 0,
-                prefixes_scanned: 0,
-                freed_bytes: 0,
-            });
+            self.round =
+                Some(Round { started_at, primary_slots, measure_cursor: Some(0), ..Round::default() });
         }
         let round = self.round.as_ref()?;
         self.is_step_in_progress = true;

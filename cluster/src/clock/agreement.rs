@@ -143,7 +143,7 @@ impl Skew {
 }
 
 /// A node's clock agreement state. The [module documentation](self) describes the algorithm.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClockAgreement {
     skew_us_max: i64,
     started_at: MonoMicros,
@@ -163,11 +163,7 @@ impl ClockAgreement {
         ClockAgreement {
             skew_us_max: to_signed(skew_ms_max.saturating_mul(1_000)),
             started_at: now,
-            samples: BTreeMap::new(),
-            last_probe_numbers: BTreeMap::new(),
-            probes_sent: 0,
-            offset_us: None,
-            verdict: ClockVerdict::default(),
+            ..ClockAgreement::default()
         }
     }
 

@@ -23,7 +23,7 @@ const SKIPPED_RETRY_DELAY: Duration = Duration::from_millis(200);
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// The state of one target.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Target {
     is_up: bool,
     down_since: MonoMicros,
@@ -64,25 +64,10 @@ pub(super) struct Target {
 impl Target {
     pub(super) fn new(started_at: MonoMicros) -> Target {
         Target {
-            is_up: false,
             down_since: started_at,
-            is_past_hint_window: false,
-            hinted_key_count: 0,
-            queue: VecDeque::new(),
-            page_cursor: None,
-            next_page_cursor: None,
-            is_reading: false,
-            in_flight: 0,
-            tokens: 0,
-            acknowledged_hints: Vec::new(),
-            retained_hints: BTreeSet::new(),
-            is_deleting: false,
             paused_until: started_at,
-            consecutive_failures: 0,
-            replayed_keys: 0,
             rate_measured_at: started_at,
-            replayed_at_last_measurement: 0,
-            rate: 0,
+            ..Target::default()
         }
     }
 

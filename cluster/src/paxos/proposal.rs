@@ -36,7 +36,7 @@ pub(super) enum NextAction {
     Failed,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Proposal {
     pub(super) ballot: EpochBallot,
     /// The value to propose: at first the caller's value. If a promise reports a previously accepted value,
@@ -54,16 +54,7 @@ pub(super) struct Proposal {
 
 impl Proposal {
     pub(super) fn new(ballot: EpochBallot, value: Vec<u8>, deadline: MonoMicros) -> Proposal {
-        let (acknowledged_by, rejected) = (BTreeSet::new(), BTreeMap::new());
-        Proposal {
-            ballot,
-            value,
-            deadline,
-            adopted_ballot: None,
-            is_in_phase_two: false,
-            acknowledged_by,
-            rejected,
-        }
+        Proposal { ballot, value, deadline, ..Proposal::default() }
     }
 
     /// Handles a promise from `from`.

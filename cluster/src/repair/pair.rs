@@ -29,7 +29,7 @@ pub(super) struct OutstandingStep {
 }
 
 /// The anti-entropy state for one peer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pair {
     pub(super) is_peer_up: bool,
     /// Whether this node is the pair's *initiator*: the one of the two nodes that starts and runs the
@@ -64,21 +64,11 @@ impl Pair {
     pub(super) fn new(is_initiator: bool, peer: NodeId, now: MonoMicros) -> Pair {
         let jitter = peer.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         Pair {
-            is_peer_up: false,
             is_initiator,
-            shared_slots: SlotSet::default(),
-            requested_slots: SlotSet::default(),
             session_due_at: (now + FIRST_SESSION_DELAY).plus_millis(jitter % FIRST_SESSION_JITTER_MS),
-            last_due_hlc: Hlc::ZERO,
-            session: None,
-            outstanding_step: None,
             paused_until: now,
-            consecutive_failures: 0,
-            last_error: None,
-            session_requested_at: None,
-            last_verified_at: None,
-            completed_sessions: 0,
             slot_group_keys_target: SLOT_GROUP_KEYS_MAX,
+            ..Pair::default()
         }
     }
 

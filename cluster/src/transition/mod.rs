@@ -167,7 +167,7 @@ pub enum TransitionEffect {
 }
 
 /// One node's ring transition state machine. See the [module documentation](self).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct TransitionCore {
     /// The epoch of the current plan.
     epoch: u64,
@@ -193,18 +193,7 @@ impl TransitionCore {
     /// Creates a state machine that knows no epoch yet.
     #[must_use]
     pub fn new(now: MonoMicros) -> TransitionCore {
-        TransitionCore {
-            epoch: 0,
-            learned_at: now,
-            learned_at_hlc: Hlc::ZERO,
-            bytes_received_at_epoch_start: 0,
-            fence: None,
-            desired_layout: None,
-            down_since: BTreeMap::new(),
-            ready_plan: None,
-            progress: TransitionProgress::default(),
-            blocked_reason: None,
-        }
+        TransitionCore { learned_at: now, ..TransitionCore::default() }
     }
 
     /// This node's progress, to be gossiped.

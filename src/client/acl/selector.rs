@@ -47,7 +47,7 @@ pub(super) const UNSUPPORTED_COMMANDS: &[&str] = &[
 
 /// A set of permissions. A user may have several selectors. A request is allowed if a single one of them
 /// permits the request's command and all of the request's keys and channels.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Selector {
     /// Whether each command is permitted, by its [index](CommandSpec::index).
     is_command_permitted: Vec<bool>,
@@ -89,16 +89,7 @@ pub enum DeniedPart {
 impl Selector {
     /// A selector that permits nothing.
     pub fn deny_all() -> Selector {
-        Selector {
-            is_command_permitted: vec![false; table::all().len()],
-            allows_by_default: false,
-            command_rules: Vec::new(),
-            first_arguments: Vec::new(),
-            allows_all_keys: false,
-            key_patterns: Vec::new(),
-            allows_all_channels: false,
-            channel_patterns: Vec::new(),
-        }
+        Selector { is_command_permitted: vec![false; table::all().len()], ..Selector::default() }
     }
 
     /// A selector that permits everything.

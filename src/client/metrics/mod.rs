@@ -68,6 +68,7 @@ pub struct Metrics {
 }
 
 /// The counters of one worker.
+#[derive(Default)]
 struct WorkerCounters {
     /// Whether [`Metrics::worker`] has handed out the [`WorkerMetrics`] that writes to these counters.
     is_claimed: AtomicBool,
@@ -202,12 +203,8 @@ impl Metrics {
     pub fn new(worker_count: usize) -> Metrics {
         let new_counters = || {
             Arc::new(WorkerCounters {
-                is_claimed: AtomicBool::new(false),
                 commands: table::all().iter().map(|_| CommandCounters::default()).collect(),
-                bytes_in: AtomicU64::new(0),
-                bytes_out: AtomicU64::new(0),
-                hits: AtomicU64::new(0),
-                misses: AtomicU64::new(0),
+                ..WorkerCounters::default()
             })
         };
         Metrics {

@@ -76,7 +76,7 @@ impl ListFilter {
 }
 
 /// The connections that `CLIENT KILL` closes: those that meet all of the given conditions.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Default)]
 pub struct KillFilter {
     /// Whether the request has the old form, `CLIENT KILL ip:port`, which replies `OK` instead of a count.
     pub is_old_form: bool,
@@ -92,15 +92,7 @@ pub struct KillFilter {
 impl KillFilter {
     /// Parses the arguments of `CLIENT KILL`.
     pub fn parse(args: Args<'_>) -> Result<KillFilter, CommandError> {
-        let mut filter = KillFilter {
-            is_old_form: false,
-            id: None,
-            kind: None,
-            user: None,
-            address: None,
-            local_address: None,
-            skip_me: true,
-        };
+        let mut filter = KillFilter { skip_me: true, ..KillFilter::default() };
         if args.len() == 3 {
             let address = Some(args.arg(2).to_vec());
             return Ok(KillFilter { is_old_form: true, skip_me: false, address, ..filter });
