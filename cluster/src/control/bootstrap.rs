@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Control, ControlContext, ControlEffect, ControlEvent, ControlOptions, NEVER, load_meta, send};
 use crate::bootstrap::{
-    self, Bootstrap, BootstrapEvent, BootstrapMessage, BootstrapOptions, Promise, WaitReason,
+    Bootstrap, BootstrapEffect, BootstrapEvent, BootstrapMessage, BootstrapOptions, Promise, WaitReason,
 };
 use crate::message::Message;
 use crate::node::NodeId;
@@ -47,35 +47,26 @@ pub(super) struct BootstrapState {
 impl Control {
     /// Starts bootstrap on a node that belongs to no cluster. The node will either create a cluster or join
     /// one.
-    pub(super) fn start_bootstrap(
-        &mut self,
-        context: &ControlContext,
-        options: BootstrapOptions,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    pub(super) fn start_bootstrap(&mut self, context: &ControlContext, options: BootstrapOptions) {
         let promise =
             match load_meta(&self.store, META_PROMISE, |bytes| bytes.map(Promise::decode).transpose()) {
                 Ok(promise) => promise,
                 Err(error) => {
                     let reason = format!("cannot read the persisted bootstrap promise: {error}");
-                    return effects.push(ControlEffect::Exit(reason));
+                    return self.effects.push(ControlEffect::Exit(reason));
                 }
             };
         let (now, mut core_effects) = (context.now.mono, Vec::new());
         let core = Bootstrap::start(options, promise, now, &mut core_effects);
         self.bootstrap =
             Some(BootstrapState { core, seed_errors: BTreeMap::new(), last_logged: (String::new(), now) });
-        self.apply_bootstrap_effects(core_effects, effects);
+        self.apply_bootstrap_effects(core_effects);
     }
 
     /// Passes a timer tick to the bootstrap state machine, and logs what bootstrap is waiting for. Returns
     /// the time at which the next tick is due.
-    pub(super) fn run_bootstrap(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
-        self.step_bootstrap(context, BootstrapEvent::Tick, effects);
+    pub(super) fn run_bootstrap(&mut self, context: &ControlContext) -> MonoMicros {
+        self.step_bootstrap(context, BootstrapEvent::Tick);
         let now = context.now.mono;
         let Some(state) = self.bootstrap.as_mut().filter(|state| !state.core.is_done()) else {
             return NEVER;
@@ -83,7 +74,7 @@ impl Control {
         let wait_reason = state.wait_reason(now, &self.options);
         if wait_reason != state.last_logged.0 || now.since(state.last_logged.1) >= LOG_REPEAT_INTERVAL {
             state.last_logged = (wait_reason.clone(), now);
-            effects.push(ControlEffect::Log(ControlEvent::BootstrapWaiting(wait_reason)));
+            self.effects.push(ControlEffect::Log(ControlEvent::BootstrapWaiting(wait_reason)));
         }
         now + TICK_INTERVAL
     }
@@ -99,7 +90,6 @@ impl Control {
         context: &ControlContext,
         seed_index: usize,
         seed_event: SeedEvent,
-        effects: &mut Vec<ControlEffect>,
     ) {
         let event = match seed_event {
             SeedEvent::Linked(node) => BootstrapEvent::SeedResolved { seed_index, node },
@@ -112,7 +102,7 @@ impl Control {
                 return;
             }
         };
-        self.step_bootstrap(context, event, effects);
+        self.step_bootstrap(context, event);
     }
 
     /// Handles a bootstrap message.
@@ -121,52 +111,42 @@ impl Control {
         context: &ControlContext,
         from: NodeId,
         bytes: &[u8],
-        effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
         let message = BootstrapMessage::decode(bytes)?;
-        self.step_bootstrap(context, BootstrapEvent::Message { from, message }, effects);
+        self.step_bootstrap(context, BootstrapEvent::Message { from, message });
         Ok(())
     }
 
-    fn step_bootstrap(
-        &mut self,
-        context: &ControlContext,
-        event: BootstrapEvent,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn step_bootstrap(&mut self, context: &ControlContext, event: BootstrapEvent) {
         let mut core_effects = Vec::new();
         if let Some(state) = &mut self.bootstrap {
             state.core.step(context.now.mono, event, &mut core_effects);
         }
-        self.apply_bootstrap_effects(core_effects, effects);
+        self.apply_bootstrap_effects(core_effects);
     }
 
-    fn apply_bootstrap_effects(
-        &mut self,
-        core_effects: Vec<bootstrap::BootstrapEffect>,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn apply_bootstrap_effects(&mut self, core_effects: Vec<BootstrapEffect>) {
         for effect in core_effects {
-            effects.push(match effect {
+            self.effects.push(match effect {
                 // The promise must be persisted before the messages in the remaining effects are sent,
                 // because one of them tells the proposer about the promise. The write blocks the control
                 // plane on disk I/O, but happens only a few times in a node's lifetime.
-                bootstrap::BootstrapEffect::SavePromise(promise) => {
+                BootstrapEffect::SavePromise(promise) => {
                     let Err(error) = self.store.meta_put(META_PROMISE, &promise.encode()) else { continue };
                     let reason = format!("cannot persist the bootstrap promise: {error}");
-                    return effects.push(ControlEffect::Exit(reason));
+                    return self.effects.push(ControlEffect::Exit(reason));
                 }
-                bootstrap::BootstrapEffect::Send { to, message } => {
+                BootstrapEffect::Send { to, message } => {
                     let mut bytes = Vec::new();
                     message.encode(&mut bytes);
                     send(to, &Message::Bootstrap { bytes: &bytes })
                 }
-                bootstrap::BootstrapEffect::Dial { node, addr } => ControlEffect::Dial { node, addr },
-                bootstrap::BootstrapEffect::Join { topology, incarnation, has_lost_disk } => {
+                BootstrapEffect::Dial { node, addr } => ControlEffect::Dial { node, addr },
+                BootstrapEffect::Join { topology, incarnation, has_lost_disk } => {
                     let topology = Box::new(topology);
                     ControlEffect::Join { topology, rejoin_incarnation: has_lost_disk.then_some(incarnation) }
                 }
-                bootstrap::BootstrapEffect::Rejected(error) => {
+                BootstrapEffect::Rejected(error) => {
                     ControlEffect::Exit(format!("this node cannot join the cluster: {error}"))
                 }
             });

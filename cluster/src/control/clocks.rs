@@ -79,14 +79,10 @@ impl ClockComparison {
 impl Control {
     /// Compares clocks, then requests the next readings from peers. Returns the time at which the next
     /// comparison is due.
-    pub(super) fn compare_and_probe_clocks(
-        &mut self,
-        context: &mut ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
-        self.compare_clocks(context, effects);
+    pub(super) fn compare_and_probe_clocks(&mut self, context: &mut ControlContext) -> MonoMicros {
+        self.compare_clocks(context);
         let targets = self.clock_comparison.agreement.select_probe_targets(&self.linked_peers());
-        effects.extend(targets.into_iter().map(|peer| clock_probe(context, peer)));
+        self.effects.extend(targets.into_iter().map(|peer| clock_probe(context, peer)));
         context.now.mono.plus_millis(if self.clock.is_trusted() {
             ROUND_INTERVAL_MS
         } else {
@@ -102,18 +98,17 @@ impl Control {
         sent_at: MonoMicros,
         reading: ClockReading,
         hlc: Hlc,
-        effects: &mut Vec<ControlEffect>,
     ) {
         self.clock_comparison.agreement.record_response(peer, sent_at, context.now.mono, reading, hlc);
         if !self.clock.is_trusted() {
-            self.compare_clocks(context, effects);
+            self.compare_clocks(context);
         }
     }
 
     /// Compares this node's clock with its peers' clocks, and corrects this node's time accordingly. Also
     /// updates `context.now`, so that later tasks in the same step see the corrected time. Does nothing until
     /// the node belongs to a cluster.
-    pub(super) fn compare_clocks(&mut self, context: &mut ControlContext, effects: &mut Vec<ControlEffect>) {
+    pub(super) fn compare_clocks(&mut self, context: &mut ControlContext) {
         let Some(topology) = &self.topology else { return };
         let members: Vec<NodeId> = topology.current_members().map(|member| member.id).collect();
         let (now, agreement) = (context.now.mono, &mut self.clock_comparison.agreement);
@@ -130,7 +125,7 @@ impl Control {
         if agreement.has_cluster_time() && (context.do_workers_have_same_peers || has_wait_expired) {
             self.clock.set_trusted(true);
         }
-        effects.extend(self.clock_comparison.events_to_log(now).into_iter().map(ControlEffect::Log));
+        self.effects.extend(self.clock_comparison.events_to_log(now).into_iter().map(ControlEffect::Log));
     }
 }
 

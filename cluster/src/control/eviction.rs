@@ -26,15 +26,11 @@ const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 
 impl Control {
     /// Advances eviction, and returns the time at which it should next run.
-    pub(super) fn run_eviction(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn run_eviction(&mut self, context: &ControlContext) -> MonoMicros {
         let limit = context.settings.data_limit;
         if limit.bytes > 0 && limit.policy.needs_access_tracking() {
             self.store.access_stats().enable(context.now.wall, limit.access_tracking_bytes);
-            self.send_access_counts(effects);
+            self.send_access_counts();
         } else {
             self.store.access_stats().disable();
         }
@@ -43,7 +39,7 @@ impl Control {
             let primary_slots =
                 || (0..SLOTS).filter(|slot| self.primary_of(*slot) == Some(self.options.node)).collect();
             let request = evictor.step(context.now, limit, self.store.bytes_written(), primary_slots);
-            effects.extend(request.map(|request| ControlEffect::Job(StorageJob::Measure(request))));
+            self.effects.extend(request.map(|request| ControlEffect::Job(StorageJob::Measure(request))));
             self.evictor = evictor;
         }
         context.now.mono + if limit.bytes > 0 { CHECK_INTERVAL } else { CHECK_INTERVAL_IDLE }
@@ -55,15 +51,14 @@ impl Control {
         &mut self,
         context: &ControlContext,
         page: Result<MeasuredPage, StorageError>,
-        effects: &mut Vec<ControlEffect>,
     ) {
-        let page = ok_or_log(page, "measure key sizes for max-data", effects);
+        let page = ok_or_log(page, "measure key sizes for max-data", &mut self.effects);
         let keys_to_evict = self.evictor.on_page_read(context.now.mono, context.settings.data_limit, page);
-        effects.extend((!keys_to_evict.is_empty()).then_some(ControlEffect::Evict(keys_to_evict)));
+        self.effects.extend((!keys_to_evict.is_empty()).then_some(ControlEffect::Evict(keys_to_evict)));
         self.timers.schedule(Task::Evict, context.now.mono);
     }
 
-    fn send_access_counts(&self, effects: &mut Vec<ControlEffect>) {
+    fn send_access_counts(&mut self) {
         let mut messages_by_primary = BTreeMap::<NodeId, Vec<u8>>::new();
         for (slot, AccessReport { hash, reads }) in self.store.access_stats().take_reports() {
             if let Some(primary) = self.primary_of(slot).filter(|primary| *primary != self.options.node) {
@@ -73,7 +68,7 @@ impl Control {
                     .extend(hash.to_le_bytes().into_iter().chain(reads.to_le_bytes()));
             }
         }
-        effects.extend(
+        self.effects.extend(
             messages_by_primary.iter().map(|(primary, bytes)| send(*primary, &Message::KeyUsage { bytes })),
         );
     }

@@ -23,7 +23,7 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::tombstone_gc::member_expiry::{MemberExpiryEffect, ObservedMember};
 use crate::tombstone_gc::retention::NodeAndActor;
-use crate::tombstone_gc::{self, TombstoneGc, is_fully_repaired};
+use crate::tombstone_gc::{GcEffect, TombstoneGc, is_fully_repaired};
 use crate::wire::Malformed;
 
 /// Interval at which this node checks which members are down, and whether tombstone GC can run.
@@ -41,11 +41,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Control {
     /// Advances tombstone GC, and returns the time at which it should next run.
-    pub(super) fn run_gc(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn run_gc(&mut self, context: &ControlContext) -> MonoMicros {
         let (now, grace_period) = (context.now.mono, context.settings.tombstone_grace);
         if !self.can_run_gc(context) {
             return now + CHECK_INTERVAL;
@@ -63,18 +59,16 @@ impl Control {
         unavailable_members.into_iter().for_each(|member| gc.peer_down(member));
         let mut core_effects = Vec::new();
         gc.step(context.now, self.repair.verified_times(), &retention_floors, &mut core_effects);
-        effects.extend(core_effects.into_iter().map(|effect| match effect {
-            tombstone_gc::GcEffect::Send { to, bytes } => send(to, &Message::TombstoneGc { bytes: &bytes }),
-            tombstone_gc::GcEffect::RaiseWatermarks(watermarks) => {
+        self.effects.extend(core_effects.into_iter().map(|effect| match effect {
+            GcEffect::Send { to, bytes } => send(to, &Message::TombstoneGc { bytes: &bytes }),
+            GcEffect::RaiseWatermarks(watermarks) => {
                 ControlEffect::Job(StorageJob::RaiseWatermarks(watermarks))
             }
-            tombstone_gc::GcEffect::Purge { slots, keys_max } => {
-                ControlEffect::Job(StorageJob::Purge { slots, keys_max })
-            }
+            GcEffect::Purge { slots, keys_max } => ControlEffect::Job(StorageJob::Purge { slots, keys_max }),
         }));
         let (next_run, blocked_by) = (now + gc.next_step_delay(now), gc.status().blocked_by());
         if now.since(self.gc_blockers_logged.0) >= LOG_INTERVAL && self.gc_blockers_logged.1 != blocked_by {
-            effects.push(ControlEffect::Log(ControlEvent::GcBlocked(blocked_by.clone())));
+            self.effects.push(ControlEffect::Log(ControlEvent::GcBlocked(blocked_by.clone())));
             self.gc_blockers_logged = (now, blocked_by);
         }
         next_run
@@ -98,20 +92,19 @@ impl Control {
         context: &ControlContext,
         job_result: JobResult,
         elapsed: Duration,
-        effects: &mut Vec<ControlEffect>,
     ) {
         let now = context.now.mono;
         match (job_result, &mut self.gc) {
             (JobResult::WatermarksRaised(result), Some(gc)) => {
-                let is_stored = ok_or_log(result, "raise the GC watermarks", effects).is_some();
+                let is_stored = ok_or_log(result, "raise the GC watermarks", &mut self.effects).is_some();
                 gc.on_watermarks_raised(now, self.clock.mark(context.now.wall), is_stored);
             }
             (JobResult::Purged(steps), Some(gc)) => {
-                gc.on_purged(now, elapsed, ok_or_log(steps, "purge tombstones", effects));
+                gc.on_purged(now, elapsed, ok_or_log(steps, "purge tombstones", &mut self.effects));
             }
             (JobResult::RetentionFloor(retention_floor), _) => {
                 let retention_floor =
-                    ok_or_log(retention_floor, "scan the data held for other nodes", effects);
+                    ok_or_log(retention_floor, "scan the data held for other nodes", &mut self.effects);
                 self.retention_floor = retention_floor.unwrap_or(self.retention_floor);
                 let interval = (context.settings.tombstone_grace / FLOOR_UPDATES_PER_GRACE_PERIOD)
                     .max(FLOOR_INTERVAL_MIN);
@@ -125,11 +118,7 @@ impl Control {
     /// Recomputes the retention floor. A node that started with an empty disk first has to complete
     /// anti-entropy for all of its slots with every other replica of those slots. Until then the node may
     /// lack data, so it neither computes a floor nor gossips one to its peers.
-    pub(super) fn update_retention_floor(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn update_retention_floor(&mut self, context: &ControlContext) -> MonoMicros {
         let node = self.options.node;
         let has_complete_data =
             || is_fully_repaired(self.repair.verified_times(), &self.ring, &self.expired_members, node);
@@ -138,7 +127,7 @@ impl Control {
         }
         let hlc = self.clock.mark(context.now.wall);
         let orphan_age_ms = millis(context.settings.tombstone_grace / ORPHAN_AGE_DIVISOR);
-        effects.push(ControlEffect::Job(StorageJob::ComputeRetentionFloor {
+        self.effects.push(ControlEffect::Job(StorageJob::ComputeRetentionFloor {
             ring: Arc::clone(&self.ring),
             holder: NodeAndActor { node, actor: self.options.actor.clone() },
             hlc,
@@ -150,11 +139,7 @@ impl Control {
 
     /// Tracks how long members have been down. Marks a member as expired once all other members agree that it
     /// has been down for longer than the grace period.
-    pub(super) fn track_downtime(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn track_downtime(&mut self, context: &ControlContext) -> MonoMicros {
         let now = context.now.mono;
         if self.can_run_gc(context) {
             let (observed_members, has_complete_data) =
@@ -168,7 +153,7 @@ impl Control {
                 &self.expired_members,
                 has_complete_data,
             );
-            effects.extend(core_effects.into_iter().map(|effect| match effect {
+            self.effects.extend(core_effects.into_iter().map(|effect| match effect {
                 MemberExpiryEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveDowntimes(bytes)),
                 MemberExpiryEffect::Expire(vote) => ControlEffect::ExpireMember(vote),
             }));

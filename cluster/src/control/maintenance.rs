@@ -46,8 +46,8 @@ impl Control {
     /// Starts a step of counting the keys in each slot. After the node has started, the steps scan all keys,
     /// which also builds the row cache's key filter. Later steps only recount the slots whose counts are
     /// stale ([`gyre_storage::Store::recount_step`]).
-    pub(super) fn count_keys(context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
-        effects.push(ControlEffect::Job(StorageJob::CountKeys {
+    pub(super) fn count_keys(&mut self, context: &ControlContext) -> MonoMicros {
+        self.effects.push(ControlEffect::Job(StorageJob::CountKeys {
             now: context.now.wall,
             keys_max: KEYS_PER_COUNTING_STEP,
         }));
@@ -61,7 +61,6 @@ impl Control {
         context: &ControlContext,
         has_more: Result<bool, StorageError>,
         elapsed: Duration,
-        effects: &mut Vec<ControlEffect>,
     ) {
         let rows = self.store.rows_committed();
         let has_no_new_writes = std::mem::replace(&mut self.maintenance.rows_at_last_count, rows) == rows;
@@ -70,7 +69,7 @@ impl Control {
             (false, false) => PAUSE_FACTOR_WARMUP,
             (false, true) => PAUSE_FACTOR_BUSY,
         };
-        let has_more = ok_or_log(has_more, "count keys", effects).unwrap_or(false);
+        let has_more = ok_or_log(has_more, "count keys", &mut self.effects).unwrap_or(false);
         self.timers.schedule(
             Task::CountKeys,
             context.now.mono + if has_more { elapsed * pause_factor } else { COUNTING_IDLE_PAUSE },
@@ -80,16 +79,13 @@ impl Control {
     /// Starts salvage as soon as corruption is detected. Salvage replaces the corrupt files with new ones
     /// that hold all data that can still be read. The affected slots are marked for repair, so anti-entropy
     /// restores the lost rows.
-    pub(super) fn salvage_if_needed(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn salvage_if_needed(&mut self, context: &ControlContext) -> MonoMicros {
         if !self.store.corruption_stats().needs_salvage {
             return context.now.mono + CHECK_INTERVAL;
         }
-        effects.push(ControlEffect::Log(ControlEvent::CorruptionDetected));
-        effects.push(ControlEffect::Job(StorageJob::Salvage { has_replicas: self.has_other_replicas() }));
+        self.effects.push(ControlEffect::Log(ControlEvent::CorruptionDetected));
+        self.effects
+            .push(ControlEffect::Job(StorageJob::Salvage { has_replicas: self.has_other_replicas() }));
         NEVER
     }
 
@@ -98,12 +94,11 @@ impl Control {
         &mut self,
         context: &ControlContext,
         affected_slots: Result<SlotSet, StorageError>,
-        effects: &mut Vec<ControlEffect>,
     ) {
         let delay = if affected_slots.is_ok() { CHECK_INTERVAL } else { SALVAGE_RETRY_DELAY };
         self.timers.schedule(Task::Salvage, context.now.mono + delay);
         let affected_slots = affected_slots.map(|slots| slots.len());
-        effects.push(ControlEffect::Log(ControlEvent::Salvaged {
+        self.effects.push(ControlEffect::Log(ControlEvent::Salvaged {
             affected_slots,
             has_replicas: self.has_other_replicas(),
         }));
@@ -111,11 +106,7 @@ impl Control {
 
     /// Reclaims the space of deleted data on a full disk. That needs an explicit compaction: RocksDB starts
     /// one by itself only after it has written new files, which it cannot do on a full disk.
-    pub(super) fn reclaim_space(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn reclaim_space(&mut self, context: &ControlContext) -> MonoMicros {
         // Compact once when the disk becomes full, because data may have been deleted just before. After
         // that, compact again only if there have been new commits, which may have deleted more data.
         let commits = Some(self.store.commits());
@@ -123,7 +114,7 @@ impl Control {
             self.maintenance.commits_at_compaction = None;
         } else if self.maintenance.commits_at_compaction != commits {
             self.maintenance.commits_at_compaction = commits;
-            effects.push(ControlEffect::Job(StorageJob::Compact));
+            self.effects.push(ControlEffect::Job(StorageJob::Compact));
             return NEVER;
         }
         context.now.mono + CHECK_INTERVAL
@@ -135,9 +126,8 @@ impl Control {
         context: &ControlContext,
         result: Result<(), StorageError>,
         elapsed: Duration,
-        effects: &mut Vec<ControlEffect>,
     ) {
-        if ok_or_log(result, "reclaim the space of deleted data", effects).is_none() {
+        if ok_or_log(result, "reclaim the space of deleted data", &mut self.effects).is_none() {
             self.maintenance.commits_at_compaction = None;
         }
         // Pause for as long as the compaction took, so that compactions leave disk bandwidth for reads.

@@ -129,6 +129,8 @@ pub struct Control {
     /// State of the task that invalidates client-side caches (`CLIENT TRACKING`).
     tracking: Tracking,
     maintenance: Maintenance,
+    /// The effects of the current step. Empty between steps.
+    effects: Vec<ControlEffect>,
 }
 
 impl Control {
@@ -198,12 +200,14 @@ impl Control {
             paxos_log_muted_until: now,
             tracking: Tracking::default(),
             maintenance: Maintenance::default(),
+            effects: Vec::new(),
             options,
             store,
             clock,
         };
         if let Some(bootstrap) = bootstrap {
-            control.start_bootstrap(context, bootstrap, effects);
+            control.start_bootstrap(context, bootstrap);
+            effects.append(&mut control.effects);
         }
         control
     }
@@ -217,17 +221,17 @@ impl Control {
         match input {
             ControlInput::Tick => {}
             ControlInput::Seed { seed_index, event } => {
-                self.on_seed_event(context, seed_index, event, effects);
+                self.on_seed_event(context, seed_index, event);
             }
             ControlInput::LinkChanged { peer, is_linked } => {
-                self.on_link_changed(context, peer, is_linked, effects);
+                self.on_link_changed(context, peer, is_linked);
             }
             ControlInput::ClockReading { peer, sent_at, reading, hlc } => {
-                self.on_clock_reading(context, peer, sent_at, reading, hlc, effects);
+                self.on_clock_reading(context, peer, sent_at, reading, hlc);
             }
-            ControlInput::Topology { topology, ring } => self.set_topology(context, topology, ring, effects),
-            ControlInput::Message { from, bytes } => self.receive(context, from, &bytes, effects),
-            ControlInput::JobDone { result, elapsed } => self.on_job_done(context, result, elapsed, effects),
+            ControlInput::Topology { topology, ring } => self.set_topology(context, topology, ring),
+            ControlInput::Message { from, bytes } => self.receive(context, from, &bytes),
+            ControlInput::JobDone { result, elapsed } => self.on_job_done(context, result, elapsed),
             ControlInput::HintReplayed { target, hint, record } => {
                 self.hints.on_response(now, target, hint, record);
                 self.timers.schedule_soon(Task::Hints, now);
@@ -237,32 +241,33 @@ impl Control {
                 self.timers.schedule(Task::Evict, now);
             }
             ControlInput::Fenced { epoch } => self.on_fenced(context, epoch),
-            ControlInput::RepairOwnSlots => self.request_repair(context, None, effects),
-            ControlInput::RepairEverywhere(slots) => self.request_repair(context, Some(&slots), effects),
+            ControlInput::RepairOwnSlots => self.request_repair(context, None),
+            ControlInput::RepairEverywhere(slots) => self.request_repair(context, Some(&slots)),
         }
-        self.announce_state_changes(context, effects);
+        self.announce_state_changes(context);
         self.start_tracking_if_needed(context);
         while let Some(task) = self.timers.next_due_task(now) {
             let next_run = match task {
-                Task::Bootstrap => self.run_bootstrap(context, effects),
-                Task::CompareClocks => self.compare_and_probe_clocks(context, effects),
-                Task::Gossip => self.run_gossip(context, effects),
-                Task::Hints => self.replay_hints(context, effects),
-                Task::Repair => self.run_repair(context, effects),
-                Task::ReleaseRepairResults => self.release_throttled_results(context, effects),
-                Task::Sweep => self.run_sweeper(context, effects),
-                Task::Evict => self.run_eviction(context, effects),
-                Task::TombstoneGc => self.run_gc(context, effects),
-                Task::RetentionFloor => self.update_retention_floor(context, effects),
-                Task::MemberExpiry => self.track_downtime(context, effects),
-                Task::CountKeys => Control::count_keys(context, effects),
-                Task::Salvage => self.salvage_if_needed(context, effects),
-                Task::ReclaimSpace => self.reclaim_space(context, effects),
-                Task::RingTransition => self.run_transition(context, effects),
-                Task::PollChangedKeys => self.poll_changes(context, effects),
+                Task::Bootstrap => self.run_bootstrap(context),
+                Task::CompareClocks => self.compare_and_probe_clocks(context),
+                Task::Gossip => self.run_gossip(context),
+                Task::Hints => self.replay_hints(context),
+                Task::Repair => self.run_repair(context),
+                Task::ReleaseRepairResults => self.release_throttled_results(context),
+                Task::Sweep => self.run_sweeper(context),
+                Task::Evict => self.run_eviction(context),
+                Task::TombstoneGc => self.run_gc(context),
+                Task::RetentionFloor => self.update_retention_floor(context),
+                Task::MemberExpiry => self.track_downtime(context),
+                Task::CountKeys => self.count_keys(context),
+                Task::Salvage => self.salvage_if_needed(context),
+                Task::ReclaimSpace => self.reclaim_space(context),
+                Task::RingTransition => self.run_transition(context),
+                Task::PollChangedKeys => self.poll_changes(context),
             };
             self.timers.reschedule(task, next_run, now);
         }
+        effects.append(&mut self.effects);
     }
 
     /// When the next [`ControlInput::Tick`] is due, unless another input arrives first.
@@ -308,120 +313,100 @@ impl Control {
         self.repair.verified_times()
     }
 
-    fn set_topology(
-        &mut self,
-        context: &mut ControlContext,
-        topology: Box<Topology>,
-        ring: Arc<Ring>,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn set_topology(&mut self, context: &mut ControlContext, topology: Box<Topology>, ring: Arc<Ring>) {
         self.expired_members = topology.expired_members();
         self.ring = Arc::clone(&ring);
         self.hints.set_ring(Arc::clone(&ring));
-        self.with_repair(context, effects, |repair, now, _, core_effects| {
+        self.with_repair(context, |repair, now, _, core_effects| {
             repair.set_ring(now, ring, core_effects);
         });
         self.repair.set_expired_members(self.expired_members.clone());
         self.topology = Some(topology);
         self.bootstrap = None;
-        self.join_next_paxos_instance(effects);
+        self.join_next_paxos_instance();
         self.timers.schedule_soon(Task::RingTransition, context.now.mono);
         // This node checks its clock against the median of the members' clocks, and the members may have
         // changed.
-        self.compare_clocks(context, effects);
+        self.compare_clocks(context);
         self.update_gossip_members(context);
         let members = self.ring.members().to_vec();
-        members.into_iter().for_each(|member| self.on_peer_changed(context, member, effects));
+        members.into_iter().for_each(|member| self.on_peer_changed(context, member));
     }
 
-    fn receive(
-        &mut self,
-        context: &ControlContext,
-        from: NodeId,
-        bytes: &[u8],
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn receive(&mut self, context: &ControlContext, from: NodeId, bytes: &[u8]) {
         if let Some(gossip) = &mut self.gossip {
             gossip.record_contact(from, context.now.mono);
         }
         let (protocol, result) = match Message::decode(bytes) {
             Ok(Message::Bootstrap { bytes }) => {
-                ("bootstrap", self.on_bootstrap_message(context, from, bytes, effects))
+                ("bootstrap", self.on_bootstrap_message(context, from, bytes))
             }
-            Ok(Message::Gossip { bytes }) => {
-                ("gossip", self.on_gossip_message(context, from, bytes, effects))
-            }
+            Ok(Message::Gossip { bytes }) => ("gossip", self.on_gossip_message(context, from, bytes)),
             Ok(Message::AntiEntropy { bytes }) => {
-                ("anti-entropy", self.on_repair_message(context, from, bytes, effects))
+                ("anti-entropy", self.on_repair_message(context, from, bytes))
             }
             Ok(Message::TombstoneGc { bytes }) => ("tombstone GC", self.on_gc_message(context, from, bytes)),
             Ok(Message::KeyUsage { bytes }) => ("eviction", self.on_access_counts(bytes)),
-            Ok(Message::RingPaxos { bytes }) => {
-                ("Paxos", self.on_paxos_message(context, from, bytes, effects))
-            }
+            Ok(Message::RingPaxos { bytes }) => ("Paxos", self.on_paxos_message(context, from, bytes)),
             // To invalidate client-side caches, nodes ask each other which keys have changed.
             Ok(Message::ChangesRequest { requested_at, run_id, from_sequence: first_change }) => {
-                return self.on_changes_request(from, (requested_at, run_id, first_change), effects);
+                return self.on_changes_request(from, (requested_at, run_id, first_change));
             }
             Ok(Message::Changes { requested_at, run_id, changes }) => {
-                return self.on_changes_response(context, from, (requested_at, run_id, changes), effects);
+                return self.on_changes_response(context, from, (requested_at, run_id, changes));
             }
             _ => return,
         };
         if result.is_err() {
-            effects.push(ControlEffect::Log(ControlEvent::MalformedMessage {
+            self.effects.push(ControlEffect::Log(ControlEvent::MalformedMessage {
                 peer: from,
                 description: protocol,
             }));
         }
     }
 
-    fn on_job_done(
-        &mut self,
-        context: &ControlContext,
-        job_result: JobResult,
-        elapsed: Duration,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn on_job_done(&mut self, context: &ControlContext, job_result: JobResult, elapsed: Duration) {
         match job_result {
             JobResult::Swept(result) => {
-                let mut step = ok_or_log(result, "sweep expired keys", effects);
-                let expired_keys =
+                let mut step = ok_or_log(result, "sweep expired keys", &mut self.effects);
+                let mut expired_keys =
                     step.as_mut().map(|step| std::mem::take(&mut step.expired)).unwrap_or_default();
                 let is_primary = |key: KeyRef<'_>| self.primary_of(key.slot()) == Some(self.options.node);
-                let to_delete =
-                    expired_keys.into_iter().filter(|(db, key)| is_primary(KeyRef::new(*db, key)));
-                effects.extend(to_delete.map(|(db, key)| ControlEffect::DeleteExpired { db, key }));
+                expired_keys.retain(|(db, key)| is_primary(KeyRef::new(*db, key)));
+                self.effects.extend(
+                    expired_keys.into_iter().map(|(db, key)| ControlEffect::DeleteExpired { db, key }),
+                );
                 self.sweeper.on_step_done(context.now.mono, elapsed, step);
                 self.timers.schedule(Task::Sweep, context.now.mono);
             }
             JobResult::HintsRead(..) | JobResult::HintsDeleted(..) | JobResult::HintsExpired(..) => {
-                self.on_hint_job_done(context, job_result, effects);
+                self.on_hint_job_done(context, job_result);
             }
             JobResult::RepairStepDone(..)
             | JobResult::RepairMarksLoaded(..)
             | JobResult::VerifiedTimesSaved(..) => {
-                self.on_repair_job_done(context, job_result, elapsed, effects);
+                self.on_repair_job_done(context, job_result, elapsed);
             }
             JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {
-                self.on_gc_job_done(context, job_result, elapsed, effects);
+                self.on_gc_job_done(context, job_result, elapsed);
             }
-            JobResult::DataSizeMeasured(page) => self.on_page_read(context, page, effects),
-            JobResult::KeysCounted(has_more) => self.on_keys_counted(context, has_more, elapsed, effects),
-            JobResult::Salvaged(affected_slots) => self.on_salvaged(context, affected_slots, effects),
+            JobResult::DataSizeMeasured(page) => self.on_page_read(context, page),
+            JobResult::KeysCounted(has_more) => self.on_keys_counted(context, has_more, elapsed),
+            JobResult::Salvaged(affected_slots) => self.on_salvaged(context, affected_slots),
             JobResult::VoteSaved(result) => {
-                let is_durable = ok_or_log(result, "persist this node's Paxos vote", effects).is_some();
-                self.on_vote_saved(context, is_durable, effects);
+                let is_durable =
+                    ok_or_log(result, "persist this node's Paxos vote", &mut self.effects).is_some();
+                self.on_vote_saved(context, is_durable);
             }
-            JobResult::Compacted(result) => self.on_compacted(context, result, elapsed, effects),
+            JobResult::Compacted(result) => self.on_compacted(context, result, elapsed),
             JobResult::NoFollowUp(description, result) => {
-                ok_or_log(result, description, effects);
+                ok_or_log(result, description, &mut self.effects);
             }
         }
     }
 
     /// Advances the expiry sweeper.
-    fn run_sweeper(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
+    fn run_sweeper(&mut self, context: &ControlContext) -> MonoMicros {
         let now = context.now.mono;
         self.sweeper.set_interval(context.settings.sweep_interval);
         if !self.clock.is_trusted() {
@@ -429,7 +414,7 @@ impl Control {
             return now + CLOCK_POLL_INTERVAL;
         }
         let request = self.sweeper.step(context.now);
-        effects.extend(request.map(|request| ControlEffect::Job(StorageJob::Sweep(request))));
+        self.effects.extend(request.map(|request| ControlEffect::Job(StorageJob::Sweep(request))));
         now + self.sweeper.next_step_delay(now)
     }
 }

@@ -6,7 +6,7 @@ use gyre_storage::Slot;
 use super::timers::Task;
 use super::{Control, ControlContext, ControlEffect, NEVER, send};
 use crate::gossip::{
-    self, Gossip, GossipMessage, GossipOptions, Liveness, NodeState, PeerView, StoreHealth,
+    self, Gossip, GossipEffect, GossipMessage, GossipOptions, Liveness, NodeState, PeerView, StoreHealth,
     TopologyFingerprint,
 };
 use crate::message::Message;
@@ -54,13 +54,7 @@ impl Control {
     }
 
     /// Handles the opening or closing of the link to `peer`.
-    pub(super) fn on_link_changed(
-        &mut self,
-        context: &ControlContext,
-        peer: NodeId,
-        is_linked: bool,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    pub(super) fn on_link_changed(&mut self, context: &ControlContext, peer: NodeId, is_linked: bool) {
         self.peers.entry(peer).or_default().is_linked = is_linked;
         if is_linked {
             // Send this node's state to the peer now, instead of in a later gossip round. If this node has
@@ -69,18 +63,13 @@ impl Control {
             // has reconnected. Without this message, the peer would then consider two nodes down at once:
             // this node and the next one.
             let core_effects = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
-            self.apply_gossip_effects(context, core_effects, effects);
+            self.apply_gossip_effects(context, core_effects);
         }
-        self.on_peer_changed(context, peer, effects);
+        self.on_peer_changed(context, peer);
     }
 
     /// Notifies hinted handoff and anti-entropy whether `peer` is available to send and receive rows.
-    pub(super) fn on_peer_changed(
-        &mut self,
-        context: &ControlContext,
-        peer: NodeId,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    pub(super) fn on_peer_changed(&mut self, context: &ControlContext, peer: NodeId) {
         let is_available = self.is_available(peer);
         if is_available {
             self.hints.peer_up(peer);
@@ -90,33 +79,29 @@ impl Control {
         // Suspend anti-entropy while this node's own disk is full, because the node could not store the rows
         // that it would receive.
         let can_repair = is_available && !self.store.is_full();
-        self.with_repair(context, effects, |repair, now, _, core_effects| {
+        self.with_repair(context, |repair, now, _, core_effects| {
             if can_repair { repair.peer_up(peer) } else { repair.peer_down(now, peer, core_effects) }
         });
     }
 
     /// Notifies peers immediately when this node starts to shut down, or when the health of its store
     /// changes.
-    pub(super) fn announce_state_changes(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    pub(super) fn announce_state_changes(&mut self, context: &ControlContext) {
         let state = (StoreHealth::of(&self.store), context.is_stopping);
         if std::mem::replace(&mut self.announced_state, state) == state {
             return;
         }
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.on_peer_changed(context, peer, effects));
-        self.announce_node_state(context, effects);
+        peers.into_iter().for_each(|peer| self.on_peer_changed(context, peer));
+        self.announce_node_state(context);
     }
 
     /// Sends this node's current gossip state to peers immediately.
-    pub(super) fn announce_node_state(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) {
+    pub(super) fn announce_node_state(&mut self, context: &ControlContext) {
         let (Some(node_state), Some(gossip)) = (self.node_state(context), &mut self.gossip) else { return };
         let mut core_effects = Vec::new();
         gossip.announce(context.now.mono, node_state, &mut core_effects);
-        self.apply_gossip_effects(context, core_effects, effects);
+        self.apply_gossip_effects(context, core_effects);
     }
 
     /// Passes the members in the topology to gossip, and starts gossip if it is not running yet.
@@ -140,11 +125,7 @@ impl Control {
     }
 
     /// Runs a gossip round if one is due.
-    pub(super) fn run_gossip(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn run_gossip(&mut self, context: &ControlContext) -> MonoMicros {
         let now = context.now.mono;
         // There are no members to gossip with until the node belongs to a cluster.
         let (Some(node_state), Some(gossip)) = (self.node_state(context), &mut self.gossip) else {
@@ -157,7 +138,7 @@ impl Control {
         gossip.tick(now, &mut core_effects);
         self.peer_views = gossip.peers(now).collect();
         let next_run = gossip.next_round_at();
-        self.apply_gossip_effects(context, core_effects, effects);
+        self.apply_gossip_effects(context, core_effects);
         next_run
     }
 
@@ -167,44 +148,38 @@ impl Control {
         context: &ControlContext,
         from: NodeId,
         bytes: &[u8],
-        effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
         let message = GossipMessage::decode(bytes)?;
         let Some(gossip) = &mut self.gossip else { return Ok(()) };
         let mut core_effects = Vec::new();
         gossip.receive(context.now.mono, from, &message, &mut core_effects);
-        self.apply_gossip_effects(context, core_effects, effects);
+        self.apply_gossip_effects(context, core_effects);
         Ok(())
     }
 
-    fn apply_gossip_effects(
-        &mut self,
-        context: &ControlContext,
-        core_effects: Vec<gossip::GossipEffect>,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn apply_gossip_effects(&mut self, context: &ControlContext, core_effects: Vec<GossipEffect>) {
         for effect in core_effects {
             match effect {
-                gossip::GossipEffect::Send { to, message } => {
+                GossipEffect::Send { to, message } => {
                     let mut bytes = Vec::new();
                     message.encode(&mut bytes);
-                    effects.push(send(to, &Message::Gossip { bytes: &bytes }));
+                    self.effects.push(send(to, &Message::Gossip { bytes: &bytes }));
                 }
-                gossip::GossipEffect::SendTopology { to } => {
+                GossipEffect::SendTopology { to } => {
                     let topology = self.topology.as_ref().map(|topology| topology.encode());
-                    effects.extend(topology.map(|bytes| send(to, &Message::Topology { bytes: &bytes })));
+                    self.effects.extend(topology.map(|bytes| send(to, &Message::Topology { bytes: &bytes })));
                 }
-                gossip::GossipEffect::Up { peer } => self.set_liveness(context, peer, None, effects),
-                gossip::GossipEffect::Down { peer, cause } => {
-                    self.set_liveness(context, peer, Some(cause), effects);
+                GossipEffect::Up { peer } => self.set_liveness(context, peer, None),
+                GossipEffect::Down { peer, cause } => {
+                    self.set_liveness(context, peer, Some(cause));
                 }
-                gossip::GossipEffect::DiskSpaceChanged { peer, has_free_space } => {
+                GossipEffect::DiskSpaceChanged { peer, has_free_space } => {
                     self.peers.entry(peer).or_default().is_disk_full = !has_free_space;
-                    effects.push(ControlEffect::PeerDiskSpace { peer, has_free_space });
-                    self.on_peer_changed(context, peer, effects);
+                    self.effects.push(ControlEffect::PeerDiskSpace { peer, has_free_space });
+                    self.on_peer_changed(context, peer);
                 }
-                gossip::GossipEffect::HintTargetsChanged { peer, hint_targets } => {
-                    effects.push(ControlEffect::HintTargets { holder: peer, hint_targets });
+                GossipEffect::HintTargetsChanged { peer, hint_targets } => {
+                    self.effects.push(ControlEffect::HintTargets { holder: peer, hint_targets });
                 }
             }
         }
@@ -215,11 +190,10 @@ impl Control {
         context: &ControlContext,
         peer: NodeId,
         down_cause: Option<gossip::DownCause>,
-        effects: &mut Vec<ControlEffect>,
     ) {
         self.peers.entry(peer).or_default().is_down = down_cause.is_some();
-        effects.push(ControlEffect::PeerLiveness { peer, down_cause });
-        self.on_peer_changed(context, peer, effects);
+        self.effects.push(ControlEffect::PeerLiveness { peer, down_cause });
+        self.on_peer_changed(context, peer);
     }
 
     /// This node's own gossip state; `None` if this node is not a member. The field `topology_fingerprint` is

@@ -9,10 +9,10 @@ use super::{
     Control, ControlContext, ControlEffect, ControlEvent, JobResult, NEVER, StorageJob, ok_or_log, send,
 };
 use crate::gossip::HintTargetSet;
-use crate::hints;
+use crate::hints::ReplayEffect;
 use crate::message::Message;
 use crate::node::NodeId;
-use crate::repair::{self, Repair};
+use crate::repair::{Repair, RepairEffect};
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
@@ -30,35 +30,31 @@ const HINT_WINDOW_DIVISOR: u32 = 2;
 impl Control {
     /// Advances hint replay: the delivery of missed writes to the nodes for which this node holds hints.
     /// Returns the time at which hint replay should next run.
-    pub(super) fn replay_hints(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn replay_hints(&mut self, context: &ControlContext) -> MonoMicros {
         let settings = &context.settings;
         let window = settings.hint_window.min(settings.tombstone_grace / HINT_WINDOW_DIVISOR);
         self.hints.set_limits(settings.hint_rate, window);
         let mut core_effects = Vec::new();
         let stats = self.store.hint_stats();
-        self.announce_hint_targets(context, &stats, effects);
+        self.announce_hint_targets(context, &stats);
         self.hints.step(context.now, &stats, &mut core_effects);
         for effect in core_effects {
-            effects.push(match effect {
-                hints::ReplayEffect::ReadPage { target, after, limit } => {
+            self.effects.push(match effect {
+                ReplayEffect::ReadPage { target, after, limit } => {
                     ControlEffect::Job(StorageJob::ReadHints { target, after, limit })
                 }
-                hints::ReplayEffect::Replay { target, hint } => ControlEffect::ReplayHint { target, hint },
-                hints::ReplayEffect::DeleteHints { target, delivered } => {
+                ReplayEffect::Replay { target, hint } => ControlEffect::ReplayHint { target, hint },
+                ReplayEffect::DeleteHints { target, delivered } => {
                     ControlEffect::Job(StorageJob::DeleteHints { target, replayed: delivered })
                 }
-                hints::ReplayEffect::ExpireHints { pass, cutoff: older_than, limit } => {
+                ReplayEffect::ExpireHints { pass, cutoff: older_than, limit } => {
                     ControlEffect::Job(StorageJob::ExpireHints { pass, older_than, limit })
                 }
-                hints::ReplayEffect::ResumeStoringHints { target } => {
+                ReplayEffect::ResumeStoringHints { target } => {
                     self.store.set_hints_disabled(target.0, false);
                     continue;
                 }
-                hints::ReplayEffect::StopStoringHints { target } => {
+                ReplayEffect::StopStoringHints { target } => {
                     self.store.set_hints_disabled(target.0, true);
                     ControlEffect::Log(ControlEvent::HintWindowExceeded(target))
                 }
@@ -70,38 +66,28 @@ impl Control {
     /// The *hint targets* are the nodes for which this node holds hints. If that set has changed, notifies
     /// this node's coordinators (one per worker) and its peers immediately. Coordinators need to know the
     /// hint targets for reads, because a hint target may have missed writes that this node has stored.
-    fn announce_hint_targets(
-        &mut self,
-        context: &ControlContext,
-        stats: &[HintStats],
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn announce_hint_targets(&mut self, context: &ControlContext, stats: &[HintStats]) {
         let hint_targets = HintTargetSet::new(stats.iter().map(|stats| NodeId(stats.target)));
         if hint_targets != self.hint_targets {
             self.hint_targets.clone_from(&hint_targets);
-            effects.push(ControlEffect::HintTargets { holder: self.options.node, hint_targets });
-            self.announce_node_state(context, effects);
+            self.effects.push(ControlEffect::HintTargets { holder: self.options.node, hint_targets });
+            self.announce_node_state(context);
         }
     }
 
     /// Handles a completed hint job.
-    pub(super) fn on_hint_job_done(
-        &mut self,
-        context: &ControlContext,
-        job_result: JobResult,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    pub(super) fn on_hint_job_done(&mut self, context: &ControlContext, job_result: JobResult) {
         let now = context.now.mono;
         match job_result {
             JobResult::HintsRead(target, hints) => {
-                self.hints.on_page(now, target, ok_or_log(hints, "read hints", effects));
+                self.hints.on_page(now, target, ok_or_log(hints, "read hints", &mut self.effects));
             }
             JobResult::HintsDeleted(target, result) => {
-                ok_or_log(result, "remove hints", effects);
+                ok_or_log(result, "remove hints", &mut self.effects);
                 self.hints.on_hints_deleted(target);
             }
             JobResult::HintsExpired(pass) => {
-                let pass = ok_or_log(pass, "remove expired hints", effects);
+                let pass = ok_or_log(pass, "remove expired hints", &mut self.effects);
                 self.hints.on_expiry_step(now, pass.flatten());
             }
             _ => {}
@@ -110,16 +96,12 @@ impl Control {
     }
 
     /// Advances anti-entropy, and returns the time at which it should next run.
-    pub(super) fn run_repair(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn run_repair(&mut self, context: &ControlContext) -> MonoMicros {
         let settings = context.settings;
         let is_in_transition =
             self.topology.as_ref().is_some_and(|topology| topology.plan.transition.is_some());
         let rate = if is_in_transition { settings.streaming_rate } else { settings.repair_rate };
-        self.with_repair(context, effects, |repair, now, hlc, core_effects| {
+        self.with_repair(context, |repair, now, hlc, core_effects| {
             repair.set_limits(now, settings.repair_interval, rate);
             repair.tick(now, hlc, core_effects);
         });
@@ -128,13 +110,8 @@ impl Control {
 
     /// Handles an operator's request to run anti-entropy. If `slots` is given, those slots are repaired on
     /// all of their replicas. Otherwise this node runs anti-entropy for all of its own slots.
-    pub(super) fn request_repair(
-        &mut self,
-        context: &ControlContext,
-        slots: Option<&SlotSet>,
-        effects: &mut Vec<ControlEffect>,
-    ) {
-        self.with_repair(context, effects, |repair, _, _, core_effects| match slots {
+    pub(super) fn request_repair(&mut self, context: &ControlContext, slots: Option<&SlotSet>) {
+        self.with_repair(context, |repair, _, _, core_effects| match slots {
             Some(slots) => repair.request_repair_on_all_replicas(slots, core_effects),
             None => repair.request_repair(&SlotSet::all()),
         });
@@ -147,9 +124,8 @@ impl Control {
         context: &ControlContext,
         from: NodeId,
         bytes: &[u8],
-        effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
-        self.with_repair(context, effects, |repair, now, hlc, core_effects| {
+        self.with_repair(context, |repair, now, hlc, core_effects| {
             repair.receive(now, hlc, from, bytes, core_effects)
         })
     }
@@ -160,7 +136,6 @@ impl Control {
         context: &ControlContext,
         job_result: JobResult,
         elapsed: Duration,
-        effects: &mut Vec<ControlEffect>,
     ) {
         let now = context.now.mono;
         if matches!(job_result, JobResult::RepairStepDone(..)) && elapsed >= THROTTLE_THRESHOLD {
@@ -170,19 +145,21 @@ impl Control {
         }
         match job_result {
             JobResult::RepairStepDone(work_id, output) => {
-                let output = ok_or_log(output, "run an anti-entropy step", effects);
-                self.with_repair(context, effects, |repair, now, hlc, core_effects| {
+                let output = ok_or_log(output, "run an anti-entropy step", &mut self.effects);
+                self.with_repair(context, |repair, now, hlc, core_effects| {
                     repair.on_work_done(now, hlc, work_id, output, core_effects);
                 });
             }
             JobResult::RepairMarksLoaded(marks) => {
-                let marks = ok_or_log(marks, "read which slots are marked for repair", effects);
-                self.with_repair(context, effects, |repair, now, hlc, core_effects| {
+                let marks = ok_or_log(marks, "read which slots are marked for repair", &mut self.effects);
+                self.with_repair(context, |repair, now, hlc, core_effects| {
                     repair.on_repair_marks_loaded(now, hlc, marks, core_effects);
                 });
             }
             JobResult::VerifiedTimesSaved(result) => {
-                self.repair.on_saved(ok_or_log(result, "persist the anti-entropy state", effects).is_some());
+                self.repair.on_saved(
+                    ok_or_log(result, "persist the anti-entropy state", &mut self.effects).is_some(),
+                );
             }
             _ => {}
         }
@@ -191,11 +168,7 @@ impl Control {
 
     /// Handles the anti-entropy results that were held back (see `THROTTLE_FACTOR`) and are now due. Returns
     /// the time at which the next held-back result is due.
-    pub(super) fn release_throttled_results(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn release_throttled_results(&mut self, context: &ControlContext) -> MonoMicros {
         let now = context.now.mono;
         let (due_results, remaining_results) = std::mem::take(&mut self.throttled_results)
             .into_iter()
@@ -203,7 +176,7 @@ impl Control {
         self.throttled_results = remaining_results;
         let due_results: Vec<(MonoMicros, JobResult)> = due_results;
         due_results.into_iter().for_each(|(_, job_result)| {
-            self.on_repair_job_done(context, job_result, Duration::ZERO, effects);
+            self.on_repair_job_done(context, job_result, Duration::ZERO);
         });
         self.throttled_results.iter().map(|(release_at, _)| *release_at).min().unwrap_or(NEVER)
     }
@@ -213,24 +186,19 @@ impl Control {
     pub(super) fn with_repair<R>(
         &mut self,
         context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-        call: impl FnOnce(&mut Repair, MonoMicros, Hlc, &mut Vec<repair::RepairEffect>) -> R,
+        call: impl FnOnce(&mut Repair, MonoMicros, Hlc, &mut Vec<RepairEffect>) -> R,
     ) -> R {
         let mut core_effects = Vec::new();
         let hlc = self.clock.mark(context.now.wall);
         let result = call(&mut self.repair, context.now.mono, hlc, &mut core_effects);
-        effects.extend(core_effects.into_iter().map(|effect| match effect {
-            repair::RepairEffect::Send { to, bytes } => send(to, &Message::AntiEntropy { bytes: &bytes }),
-            repair::RepairEffect::Work { work_id, work } => {
-                ControlEffect::Job(StorageJob::Repair { work_id, work })
-            }
-            repair::RepairEffect::LoadRepairMarks => ControlEffect::Job(StorageJob::LoadRepairMarks),
-            repair::RepairEffect::ClearMarks(marks) => ControlEffect::Job(StorageJob::ClearMarks(marks)),
-            repair::RepairEffect::DeleteRecords(records) => {
-                ControlEffect::Job(StorageJob::DeleteRecords(records))
-            }
-            repair::RepairEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveVerifiedTimes(bytes)),
-            repair::RepairEffect::SessionEnded { peer, stats, error } => {
+        self.effects.extend(core_effects.into_iter().map(|effect| match effect {
+            RepairEffect::Send { to, bytes } => send(to, &Message::AntiEntropy { bytes: &bytes }),
+            RepairEffect::Work { work_id, work } => ControlEffect::Job(StorageJob::Repair { work_id, work }),
+            RepairEffect::LoadRepairMarks => ControlEffect::Job(StorageJob::LoadRepairMarks),
+            RepairEffect::ClearMarks(marks) => ControlEffect::Job(StorageJob::ClearMarks(marks)),
+            RepairEffect::DeleteRecords(records) => ControlEffect::Job(StorageJob::DeleteRecords(records)),
+            RepairEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveVerifiedTimes(bytes)),
+            RepairEffect::SessionEnded { peer, stats, error } => {
                 ControlEffect::Log(ControlEvent::RepairSessionEnded { peer, stats, error })
             }
         }));

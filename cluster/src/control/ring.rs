@@ -13,10 +13,10 @@ use super::{
 };
 use crate::message::Message;
 use crate::node::NodeId;
-use crate::paxos::{self, Paxos, PaxosMessage, Voter};
+use crate::paxos::{Paxos, PaxosEffect, PaxosMessage, Voter};
 use crate::time::MonoMicros;
 use crate::topology::{Plan, Topology};
-use crate::transition::{self, MemberView, TransitionContext};
+use crate::transition::{MemberView, TransitionContext, TransitionEffect};
 use crate::wire::Malformed;
 
 /// How often this node checks whether a ring transition must start or advance.
@@ -28,11 +28,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Control {
     /// Advances the ring transition, and returns the time at which to run again.
-    pub(super) fn run_transition(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn run_transition(&mut self, context: &ControlContext) -> MonoMicros {
         let (now, clock) = (context.now.mono, self.clock.mark(context.now.wall));
         let other_members = self.member_views();
         let Some(topology) = &self.topology else { return NEVER };
@@ -50,14 +46,14 @@ impl Control {
         });
         for effect in core_effects {
             match effect {
-                transition::TransitionEffect::Fence { epoch, is_forced } => {
-                    effects.push(ControlEffect::Fence { epoch, is_forced });
+                TransitionEffect::Fence { epoch, is_forced } => {
+                    self.effects.push(ControlEffect::Fence { epoch, is_forced });
                 }
-                transition::TransitionEffect::Repair(slots) => {
-                    self.with_repair(context, effects, |repair, _, _, _| repair.request_repair(&slots));
+                TransitionEffect::Repair(slots) => {
+                    self.with_repair(context, |repair, _, _, _| repair.request_repair(&slots));
                 }
-                transition::TransitionEffect::Propose(plan) => {
-                    self.with_paxos(context, effects, |paxos, _, core_effects| {
+                TransitionEffect::Propose(plan) => {
+                    self.with_paxos(context, |paxos, _, core_effects| {
                         if paxos.status().is_none() {
                             // The error is ignored: it means that the plan is too long to fit in a message,
                             // so it could not be sent to the other owners anyway.
@@ -67,7 +63,7 @@ impl Control {
                 }
             }
         }
-        self.with_paxos(context, effects, |paxos, _, core_effects| paxos.tick(now, core_effects));
+        self.with_paxos(context, |paxos, _, core_effects| paxos.tick(now, core_effects));
         now + CHECK_INTERVAL
     }
 
@@ -80,7 +76,7 @@ impl Control {
 
     /// Joins the Paxos instance for the next epoch, in which the owners choose the plan that follows the
     /// current one.
-    pub(super) fn join_next_paxos_instance(&mut self, effects: &mut Vec<ControlEffect>) {
+    pub(super) fn join_next_paxos_instance(&mut self) {
         let Some(topology) = &self.topology else { return };
         let (node, plan) = (self.options.node, &topology.plan);
         let disk_id = topology.members.get(&node).map_or(0, |member| member.disk_id);
@@ -93,7 +89,7 @@ impl Control {
                     Paxos::start(own_voter, epoch, voters, saved_vote)
                 });
                 // A node that cannot read its persisted vote must not take part in Paxos.
-                let paxos = ok_or_log(paxos, "read this node's Paxos vote", effects);
+                let paxos = ok_or_log(paxos, "read this node's Paxos vote", &mut self.effects);
                 self.paxos = paxos.map(|paxos| (own_voter, paxos));
             }
         }
@@ -105,11 +101,10 @@ impl Control {
         context: &ControlContext,
         from: NodeId,
         bytes: &[u8],
-        effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
         let message = PaxosMessage::decode(bytes)?;
         let other_members = self.member_views();
-        self.with_paxos(context, effects, |paxos, topology, core_effects| {
+        self.with_paxos(context, |paxos, topology, core_effects| {
             paxos.receive(
                 from,
                 message,
@@ -121,13 +116,8 @@ impl Control {
     }
 
     /// Handles the result of persisting this node's vote.
-    pub(super) fn on_vote_saved(
-        &mut self,
-        context: &ControlContext,
-        is_durable: bool,
-        effects: &mut Vec<ControlEffect>,
-    ) {
-        self.with_paxos(context, effects, |paxos, _, core_effects| paxos.on_saved(is_durable, core_effects));
+    pub(super) fn on_vote_saved(&mut self, context: &ControlContext, is_durable: bool) {
+        self.with_paxos(context, |paxos, _, core_effects| paxos.on_saved(is_durable, core_effects));
     }
 
     /// Runs `call` on this node's Paxos state machine, and converts the resulting effects to those of the
@@ -135,41 +125,40 @@ impl Control {
     fn with_paxos(
         &mut self,
         context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-        call: impl FnOnce(&mut Paxos, &Topology, &mut Vec<paxos::PaxosEffect>),
+        call: impl FnOnce(&mut Paxos, &Topology, &mut Vec<PaxosEffect>),
     ) {
         let (Some((_, paxos)), Some(topology)) = (&mut self.paxos, &self.topology) else { return };
         let mut core_effects = Vec::new();
         call(paxos, topology, &mut core_effects);
         for effect in core_effects {
             match effect {
-                paxos::PaxosEffect::Save(vote_bytes) => {
-                    effects.push(ControlEffect::Job(StorageJob::SaveVote(vote_bytes)));
+                PaxosEffect::Save(vote_bytes) => {
+                    self.effects.push(ControlEffect::Job(StorageJob::SaveVote(vote_bytes)));
                 }
-                paxos::PaxosEffect::Send { to, message } => {
+                PaxosEffect::Send { to, message } => {
                     let mut bytes = Vec::new();
                     message.encode(&mut bytes);
-                    effects.push(send(to, &Message::RingPaxos { bytes: &bytes }));
+                    self.effects.push(send(to, &Message::RingPaxos { bytes: &bytes }));
                 }
-                paxos::PaxosEffect::SendTopology(node) => {
-                    effects.push(send(node, &Message::Topology { bytes: &topology.encode() }));
+                PaxosEffect::SendTopology(node) => {
+                    self.effects.push(send(node, &Message::Topology { bytes: &topology.encode() }));
                 }
-                paxos::PaxosEffect::Decided { value, .. } => match Plan::decode(&value) {
-                    Ok(plan) => effects.push(ControlEffect::PlanDecided(Box::new(plan))),
+                PaxosEffect::Decided { value, .. } => match Plan::decode(&value) {
+                    Ok(plan) => self.effects.push(ControlEffect::PlanDecided(Box::new(plan))),
                     // This should not happen, because acceptors reject a plan that cannot be decoded.
                     Err(_) => {
                         let peer = self.options.node;
-                        effects.push(ControlEffect::Log(ControlEvent::MalformedMessage {
+                        self.effects.push(ControlEffect::Log(ControlEvent::MalformedMessage {
                             peer,
                             description: "ring plan",
                         }));
                     }
                 },
-                paxos::PaxosEffect::Failed(status) if context.now.mono >= self.paxos_log_muted_until => {
+                PaxosEffect::Failed(status) if context.now.mono >= self.paxos_log_muted_until => {
                     self.paxos_log_muted_until = context.now.mono + LOG_INTERVAL;
-                    effects.push(ControlEffect::Log(ControlEvent::PaxosFailed(status)));
+                    self.effects.push(ControlEffect::Log(ControlEvent::PaxosFailed(status)));
                 }
-                paxos::PaxosEffect::Failed(_) => {}
+                PaxosEffect::Failed(_) => {}
             }
         }
     }

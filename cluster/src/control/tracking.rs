@@ -70,14 +70,10 @@ impl Control {
     }
 
     /// Polls the local store and the other members for changed keys. Returns the time of the next poll.
-    pub(super) fn poll_changes(
-        &mut self,
-        context: &ControlContext,
-        effects: &mut Vec<ControlEffect>,
-    ) -> MonoMicros {
+    pub(super) fn poll_changes(&mut self, context: &ControlContext) -> MonoMicros {
         if !context.are_keys_tracked {
             if std::mem::take(&mut self.tracking).is_enabled {
-                effects.push(ControlEffect::Invalidate(WriteNotifications {
+                self.effects.push(ControlEffect::Invalidate(WriteNotifications {
                     changes: None,
                     is_up_to_date: false,
                 }));
@@ -107,14 +103,14 @@ impl Control {
                     run_id: member.process_id,
                     from_sequence: member.next_change,
                 };
-                effects.push(send(id, &request));
+                self.effects.push(send(id, &request));
             }
             self.tracking.members.insert(id, member);
         }
         let KeyChanges { next_position: next_change, changes: changed_keys } =
             self.store.changes_since(self.tracking.next_local_change);
         self.tracking.next_local_change = next_change;
-        self.emit_invalidation(now, timeout, changed_keys, effects);
+        self.emit_invalidation(now, timeout, changed_keys);
         now + poll_interval
     }
 
@@ -122,15 +118,14 @@ impl Control {
     /// numbers are valid only within one process, so if this node has restarted and `process_id` refers to
     /// its previous process, the reply says that any key may have changed.
     pub(super) fn on_changes_request(
-        &self,
+        &mut self,
         from: NodeId,
         (sent_at, process_id, first_change): (MonoMicros, u64, u64),
-        effects: &mut Vec<ControlEffect>,
     ) {
         let own_process_id = self.options.actor.process_bits();
         let mut changes = self.store.changes_since(first_change);
         changes.changes = changes.changes.filter(|_| process_id == own_process_id);
-        effects
+        self.effects
             .push(send(from, &Message::Changes { requested_at: sent_at, run_id: own_process_id, changes }));
     }
 
@@ -140,35 +135,23 @@ impl Control {
         context: &ControlContext,
         from: NodeId,
         (sent_at, process_id, changes): (MonoMicros, u64, KeyChanges),
-        effects: &mut Vec<ControlEffect>,
     ) {
         // Ignore replies to earlier polls: the reply to the current poll repeats their changes.
         let member = self.tracking.members.get_mut(&from).filter(|member| member.sent_at == Some(sent_at));
         let Some(member) = member else { return };
         let KeyChanges { next_position: next_change, changes: changed_keys } = changes;
         *member = PollState { sent_at: None, complete_as_of: Some(sent_at), process_id, next_change };
-        self.emit_invalidation(
-            context.now.mono,
-            context.settings.tracking_staleness * 3 / 4,
-            changed_keys,
-            effects,
-        );
+        self.emit_invalidation(context.now.mono, context.settings.tracking_staleness * 3 / 4, changed_keys);
     }
 
     /// Emits an effect that lists the changed keys and says whether clients may cache values. If `changes` is
     /// `None`, or if caching was allowed until now and no longer is, all cache entries are invalidated.
-    fn emit_invalidation(
-        &mut self,
-        now: MonoMicros,
-        timeout: Duration,
-        changes: Option<Vec<KeyChange>>,
-        effects: &mut Vec<ControlEffect>,
-    ) {
+    fn emit_invalidation(&mut self, now: MonoMicros, timeout: Duration, changes: Option<Vec<KeyChange>>) {
         let is_caching_allowed = self.tracking.have_all_members_replied(now, timeout);
         let was_caching_allowed =
             std::mem::replace(&mut self.tracking.is_caching_allowed, is_caching_allowed);
         let changes = changes.filter(|_| is_caching_allowed || !was_caching_allowed);
-        effects.push(ControlEffect::Invalidate(WriteNotifications {
+        self.effects.push(ControlEffect::Invalidate(WriteNotifications {
             changes,
             is_up_to_date: is_caching_allowed,
         }));
