@@ -53,6 +53,11 @@ pub struct Now {
     pub wall: UnixMillis,
 }
 
+/// `duration` in whole milliseconds, saturating at `u64::MAX`.
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -32,6 +32,7 @@ use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::repair::{REPAIR_INTERVAL_DEFAULT, REPAIR_RATE_DEFAULT};
 use gyre_cluster::sweep::SWEEP_INTERVAL_DEFAULT;
+use gyre_cluster::time::millis;
 use gyre_cluster::tombstone_gc::GRACE_DEFAULT;
 use gyre_cluster::topology::Endpoint;
 use gyre_cluster::tracking::STALENESS_DEFAULT;
@@ -282,7 +283,7 @@ impl Default for Config {
             streaming_rate: STREAMING_RATE_DEFAULT,
             replace_after_seconds: REPLACE_AFTER_DEFAULT.as_secs(),
             ttl_sweep_interval_seconds: SWEEP_INTERVAL_DEFAULT.as_secs(),
-            tracking_staleness_ms: u64::try_from(STALENESS_DEFAULT.as_millis()).unwrap_or(u64::MAX),
+            tracking_staleness_ms: millis(STALENESS_DEFAULT),
             tracking_table_max_keys: 1_000_000,
             notify_keyspace_events: NotificationFlags::default(),
             tombstone_grace_seconds: None,

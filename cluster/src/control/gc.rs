@@ -20,7 +20,7 @@ use super::{
 use crate::gossip::TopologyFingerprint;
 use crate::message::Message;
 use crate::node::NodeId;
-use crate::time::MonoMicros;
+use crate::time::{MonoMicros, millis};
 use crate::tombstone_gc::member_expiry::{MemberExpiryEffect, ObservedMember};
 use crate::tombstone_gc::retention::NodeAndActor;
 use crate::tombstone_gc::{GcEffect, TombstoneGc, is_fully_repaired};
@@ -212,8 +212,4 @@ impl Control {
             })
             .collect()
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

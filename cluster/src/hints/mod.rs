@@ -41,7 +41,7 @@ use gyre_storage::{Hint, HintExpiryPass, HintStats, Hlc, Record, is_same_process
 use crate::actor::has_own_cell;
 use crate::node::NodeId;
 use crate::ring::Ring;
-use crate::time::{MonoMicros, Now};
+use crate::time::{MonoMicros, Now, millis};
 use target::Target;
 
 /// Default replay rate, in keys per second. It limits both the total that one node sends to all targets and
@@ -337,22 +337,9 @@ impl HintedHandoff {
     /// The backlog and replay rate of each target.
     #[must_use]
     pub fn status(&self, now: Now, stats: &[HintStats]) -> Vec<HintTargetStatus> {
-        let status = |target_stats: &HintStats| {
-            let node = NodeId(target_stats.target);
-            let target = self.targets.get(&node);
-            HintTargetStatus {
-                target: node,
-                is_up: target.is_some_and(Target::is_up),
-                keys: target_stats.keys,
-                bytes: target_stats.bytes,
-                oldest_age_ms: now.wall.0.saturating_sub(target_stats.oldest_missed_hlc.millis()),
-                rate: target.map_or(0, |target| target.rate(now.mono)),
-                replayed_keys: target.map_or(0, Target::replayed_keys),
-                in_flight: target.map_or(0, Target::in_flight),
-                consecutive_failures: target.map_or(0, Target::consecutive_failures),
-            }
-        };
-        stats.iter().map(status).collect()
+        let unknown_target = Target::new(self.started_at);
+        let target = |id| self.targets.get(&NodeId(id)).unwrap_or(&unknown_target);
+        stats.iter().map(|stats| target(stats.target).status(now, stats)).collect()
     }
 
     /// Whether this node may delete its copy of `record`. It may if it was only a fallback for the key, and
@@ -440,7 +427,7 @@ impl HintedHandoff {
         };
         let departed_targets: BTreeSet<u64> =
             stats.iter().filter(has_left).map(|target_stats| target_stats.target).collect();
-        let window_ms = u64::try_from(self.config.hint_window.as_millis()).unwrap_or(u64::MAX);
+        let window_ms = millis(self.config.hint_window);
         let cutoff = Hlc::from_millis(now.wall.0.saturating_sub(window_ms));
         let pass = match std::mem::replace(&mut self.expiry, ExpiryState::Running) {
             ExpiryState::Idle(at)

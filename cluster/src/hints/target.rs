@@ -5,11 +5,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use gyre_storage::Hint;
+use gyre_storage::{Hint, HintStats};
 
-use super::{DeliveredHint, ReplayEffect, TOKENS_PER_KEY};
+use super::{DeliveredHint, HintTargetStatus, ReplayEffect, TOKENS_PER_KEY};
 use crate::node::NodeId;
-use crate::time::MonoMicros;
+use crate::time::{MonoMicros, Now};
 
 /// Maximum number of records in flight to a target.
 const IN_FLIGHT_MAX: usize = 32;
@@ -71,28 +71,27 @@ impl Target {
         }
     }
 
-    pub(super) fn is_up(&self) -> bool {
-        self.is_up
-    }
-
-    pub(super) fn in_flight(&self) -> usize {
-        self.in_flight
-    }
-
     pub(super) fn has_queued_hints(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    pub(super) fn consecutive_failures(&self) -> u32 {
-        self.consecutive_failures
-    }
-
-    pub(super) fn replayed_keys(&self) -> u64 {
-        self.replayed_keys
+    /// The state of the replay to this target, together with `stats`, the store's statistics of its hints.
+    pub(super) fn status(&self, now: Now, stats: &HintStats) -> HintTargetStatus {
+        HintTargetStatus {
+            target: NodeId(stats.target),
+            is_up: self.is_up,
+            keys: stats.keys,
+            bytes: stats.bytes,
+            oldest_age_ms: now.wall.0.saturating_sub(stats.oldest_missed_hlc.millis()),
+            rate: self.rate(now.mono),
+            replayed_keys: self.replayed_keys,
+            in_flight: self.in_flight,
+            consecutive_failures: self.consecutive_failures,
+        }
     }
 
     /// The recent replay rate, in keys per second.
-    pub(super) fn rate(&self, now: MonoMicros) -> u64 {
+    fn rate(&self, now: MonoMicros) -> u64 {
         if now.since(self.rate_measured_at) > RATE_WINDOW * 2 { 0 } else { self.rate }
     }
 

@@ -309,7 +309,3 @@ impl TombstoneGc {
         &self.status
     }
 }
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}

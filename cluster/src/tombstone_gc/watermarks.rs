@@ -10,11 +10,11 @@ use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot};
 use super::api::GcEffect;
 use super::message::SlotGcProgress;
 use super::reports::REPORT_TTL;
-use super::{CheckCycle, SlotState, TombstoneGc, millis};
+use super::{CheckCycle, SlotState, TombstoneGc};
 use crate::node::NodeId;
 use crate::repair::VerifiedTimes;
 use crate::ring::Ring;
-use crate::time::{MonoMicros, Now};
+use crate::time::{MonoMicros, Now, millis};
 
 /// How many times a watermark advances per grace period.
 const ADVANCES_PER_GRACE: u64 = 3;
