@@ -1,6 +1,7 @@
 //! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`,
 //! `hot`, `repair`, `top`, `import`, `export`, `backup`, `restore`, `manual`, `version`.
 
+use std::error::Error;
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -21,77 +22,49 @@ const NODE_HELP: &str = "The node's ID, a unique prefix of the ID, or its addres
 /// The environment variable for the password, as in redis-cli.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
+/// Runs a node until it stops. The second argument is the value of `--new-cluster`.
+type Serve = fn(Config, bool) -> Result<(), String>;
+
 /// Runs the program with this process's arguments and environment. `serve` runs a node until it exits; its
 /// second argument tells whether `--new-cluster` was given. With that flag, the node forms a new cluster and
 /// keeps the keys in its data directory.
-pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
-    let matches = command().get_matches();
-    let result =
-        match matches.subcommand() {
-            Some(("server", matches)) => config(matches, std::env::vars_os())
-                .map_err(|error| error.to_string())
-                .and_then(|config| serve(config, matches.get_flag(NEW_CLUSTER_FLAG))),
-            Some(("dev", matches)) => dev::run(&dev_options(matches)).map_err(|error| error.to_string()),
-            Some(("status", matches)) => {
-                let (node_client, as_json) = (node_client(matches), matches.get_flag("json"));
-                let result = if matches.get_flag("can-stop") {
-                    status::can_stop(&node_client)
-                } else {
-                    status::status(&node_client, as_json)
-                };
-                result.map_err(|error| error.to_string())
-            }
-            Some(("ring", matches)) => status::ring(&node_client(matches), matches.get_flag("json"))
-                .map_err(|error| error.to_string()),
-            Some(("repair", matches)) => run_repair(matches).map_err(|error| error.to_string()),
-            Some(("topology", matches)) => run_topology(matches).map_err(|error| error.to_string()),
-            Some(("decommission", matches)) => {
-                change_topology(matches, &["LEAVE"]).map_err(|error| error.to_string())
-            }
-            Some(("remove", matches)) => {
-                let node = matches.get_one::<String>("node").map_or("", String::as_str);
-                change_topology(matches, &["LEAVE", node, "DEAD"]).map_err(|error| error.to_string())
-            }
-            Some(("hints", matches)) => status::hints(&node_client(matches), matches.get_flag("json"))
-                .map_err(|error| error.to_string()),
-            Some(("hot", matches)) => status::hot::hot(&node_client(matches), matches.get_flag("json"))
-                .map_err(|error| error.to_string()),
-            Some(("top", matches)) => status::top::top(&node_client(matches), matches.get_flag("json"))
-                .map_err(|error| error.to_string()),
-            Some(("import", matches)) => {
-                let source = matches.get_one::<String>("source").map_or("", String::as_str);
-                let import_result = import::import(&node_client(matches), source, matches.get_flag("keep"));
-                import_result.map_err(|error| error.to_string())
-            }
-            Some((import::SUPERVISOR_COMMAND, _)) => import::supervise().map_err(|error| error.to_string()),
-            Some(("export", matches)) => {
-                let file = matches.get_one::<PathBuf>("file").cloned().unwrap_or_default();
-                import::export(&node_client(matches), &file).map_err(|error| error.to_string())
-            }
-            Some(("backup", matches)) => {
-                backup::take(&node_client(matches), &directory(matches)).map_err(|error| error.to_string())
-            }
-            Some(("restore", matches)) => backup::restore(
-                &node_client(matches),
-                &directory(matches),
-                matches.get_flag("allow-resurrection"),
-            )
-            .map_err(|error| error.to_string()),
-            Some(("manual", matches)) => {
-                manual::write(&command(), &directory(matches)).map_err(|error| error.to_string())
-            }
-            _ => {
-                println!("gyre {}", env!("CARGO_PKG_VERSION"));
-                Ok(())
-            }
-        };
-    match result {
+pub fn run(serve: Serve) -> ExitCode {
+    match run_subcommand(&command().get_matches(), serve) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("gyre: {error}");
             ExitCode::FAILURE
         }
     }
+}
+
+fn run_subcommand(matches: &ArgMatches, serve: Serve) -> Result<(), Box<dyn Error>> {
+    let (name, matches) = matches.subcommand().expect("clap requires a subcommand");
+    let (client, as_json) = (|| node_client(matches), || matches.get_flag("json"));
+    let text = |name| matches.get_one::<String>(name).map_or("", String::as_str);
+    let path = |name| matches.get_one::<PathBuf>(name).cloned().unwrap_or_default();
+    match name {
+        "server" => serve(config(matches, std::env::vars_os())?, matches.get_flag(NEW_CLUSTER_FLAG))?,
+        "dev" => dev::run(&dev_options(matches))?,
+        "status" if matches.get_flag("can-stop") => status::can_stop(&client())?,
+        "status" => status::status(&client(), as_json())?,
+        "ring" => status::ring(&client(), as_json())?,
+        "repair" => run_repair(matches)?,
+        "topology" => run_topology(matches)?,
+        "decommission" => change_topology(matches, &["LEAVE"])?,
+        "remove" => change_topology(matches, &["LEAVE", text("node"), "DEAD"])?,
+        "hints" => status::hints(&client(), as_json())?,
+        "hot" => status::hot::hot(&client(), as_json())?,
+        "top" => status::top::top(&client(), as_json())?,
+        "import" => import::import(&client(), text("source"), matches.get_flag("keep"))?,
+        import::SUPERVISOR_COMMAND => import::supervise()?,
+        "export" => import::export(&client(), &path("file"))?,
+        "backup" => backup::take(&client(), &path("directory"))?,
+        "restore" => backup::restore(&client(), &path("directory"), matches.get_flag("allow-resurrection"))?,
+        "manual" => manual::write(&command(), &path("directory"))?,
+        _ => println!("gyre {}", env!("CARGO_PKG_VERSION")),
+    }
+    Ok(())
 }
 
 /// Loads the configuration from the flags, the environment `variables`, and the config file that `--config`
@@ -182,9 +155,7 @@ fn command() -> Command {
 }
 
 fn server_command() -> Command {
-    let file = Arg::new("config")
-        .long("config")
-        .value_name("FILE")
+    let file = option("config", "FILE")
         .help("TOML configuration file; its keys are the flag names without -- [env: GYRE_CONFIG]");
     let defaults = Config::default();
     let settings = SETTINGS.iter().map(|setting| {
@@ -198,9 +169,7 @@ fn server_command() -> Command {
             "LEVEL" | "FORMAT" => format!(" [values: {}]", setting.expected),
             _ => String::new(),
         };
-        Arg::new(setting.name)
-            .long(setting.name)
-            .value_name(setting.value_name)
+        option(setting.name, setting.value_name)
             .help(format!("{}{values}{default}", setting.help))
             .allow_negative_numbers(true)
             .action(action)
@@ -208,7 +177,7 @@ fn server_command() -> Command {
     Command::new("server")
         .about("Run one node")
         .arg(file)
-        .arg(Arg::new(NEW_CLUSTER_FLAG).long(NEW_CLUSTER_FLAG).action(ArgAction::SetTrue).help(
+        .arg(flag(NEW_CLUSTER_FLAG).help(
             "Form a new cluster from the data in --dir, which is a copy of a node's data directory, for \
              example to test a backup",
         ))
@@ -236,33 +205,22 @@ fn dev_command() -> Command {
     Command::new("dev")
         .about("Run a local cluster for development and testing")
         .arg(
-            Arg::new("nodes")
-                .long("nodes")
-                .value_name("N")
+            option("nodes", "N")
                 .default_value("3")
                 .value_parser(number_in(1..=DEV_NODES_MAX))
                 .help("Number of nodes"),
         )
+        .arg(option("port", "PORT").default_value("6379").value_parser(number_in(1..=u16::MAX)).help(
+            "Client port of the first node; each further node uses the next port. A node's \
+             peer port is its client port + 10000",
+        ))
         .arg(
-            Arg::new("port")
-                .long("port")
-                .value_name("PORT")
-                .default_value("6379")
-                .value_parser(number_in(1..=u16::MAX))
-                .help(
-                    "Client port of the first node; each further node uses the next port. A node's \
-                     peer port is its client port + 10000",
-                ),
-        )
-        .arg(
-            Arg::new("dir")
-                .long("dir")
-                .value_name("DIR")
+            option("dir", "DIR")
                 .default_value(".gyre/dev")
                 .value_parser(value_parser!(PathBuf))
                 .help("Directory for data and logs, which are kept between runs"),
         )
-        .arg(Arg::new("tls").long("tls").action(ArgAction::SetTrue).help(
+        .arg(flag("tls").help(
             "Require TLS for clients and between nodes, with a test CA and certificate generated in --dir",
         ))
         .arg(
@@ -276,20 +234,18 @@ fn dev_command() -> Command {
 
 fn status_command() -> Command {
     query_command("status", "Show the cluster's health, and each node's state, address and share of the ring")
-        .arg(Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
+        .arg(flag("can-stop").help(
             "Check whether it is safe to stop a node: exit with status 0 only if every key would remain \
              readable and writable after any one node is stopped",
         ))
 }
 
 fn repair_command() -> Command {
-    let slot = Arg::new("slot")
-        .long("slot")
-        .value_name("N")
+    let slot = option("slot", "N")
         .value_parser(number_in(0..=gyre_storage::SLOTS - 1))
         .conflicts_with("all")
         .help("Repair only this slot, on all of its replicas");
-    let all = Arg::new("all").long("all").action(ArgAction::SetTrue).help("Repair all slots on all nodes");
+    let all = flag("all").help("Repair all slots on all nodes");
     query_command("repair", "Run anti-entropy repair between a node and its peers now")
         .arg(slot)
         .arg(all)
@@ -302,10 +258,9 @@ fn import_command() -> Command {
         "A server URL, redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), or the path \
          of an RDB file, an append-only file or a Redis 7 appendonlydir directory",
     );
-    let keep = Arg::new("keep").long("keep").action(ArgAction::SetTrue);
     client_command("import", "Import all keys from a Redis server or file")
         .arg(source)
-        .arg(keep.help("Keep existing keys instead of replacing them"))
+        .arg(flag("keep").help("Keep existing keys instead of replacing them"))
 }
 
 fn export_command() -> Command {
@@ -320,19 +275,23 @@ fn backup_command() -> Command {
 }
 
 fn restore_command() -> Command {
-    let allow_resurrection =
-        Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
     client_command("restore", "Restore a backup into a cluster whose nodes are all up; writes and deletions made after the backup are kept")
         .arg(directory_argument("One backup, or a directory of backups (the newest one is restored)"))
-        .arg(allow_resurrection.help("Proceed even if the backup is so old that deleted keys may reappear"))
+        .arg(flag("allow-resurrection").help("Proceed even if the backup is so old that deleted keys may reappear"))
+}
+
+/// The argument `--name`, which takes no value.
+fn flag(name: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue)
+}
+
+/// The argument `--name VALUE`.
+fn option(name: &'static str, value_name: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(value_name)
 }
 
 fn directory_argument(help: &'static str) -> Arg {
     Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf)).help(help)
-}
-
-fn directory(matches: &ArgMatches) -> PathBuf {
-    matches.get_one("directory").cloned().unwrap_or_default()
 }
 
 fn run_repair(matches: &ArgMatches) -> Result<(), CliError> {
@@ -368,9 +327,7 @@ fn topology_command() -> Command {
                  those nodes with their old data",
             )
             .arg(
-                Arg::new("without")
-                    .long("without")
-                    .value_name("NODE")
+                option("without", "NODE")
                     .num_args(1..)
                     .required(true)
                     .help("The lost nodes, each given by its ID, a unique prefix of the ID, or its address"),
@@ -432,8 +389,7 @@ fn output_options(matches: &ArgMatches) -> status::topology::OutputOptions {
 
 /// A subcommand that starts or shows a ring transition.
 fn transition_command(name: &'static str, about: &'static str) -> Command {
-    let wait = Arg::new("wait").long("wait").action(ArgAction::SetTrue);
-    query_command(name, about).arg(wait.help(
+    query_command(name, about).arg(flag("wait").help(
         "Wait until rebalancing has completed. When run in a terminal, commands that change the ring wait \
          even without this flag",
     ))
@@ -441,8 +397,7 @@ fn transition_command(name: &'static str, about: &'static str) -> Command {
 
 /// A subcommand that connects to a node, and can print its result as JSON.
 fn query_command(name: &'static str, about: &'static str) -> Command {
-    client_command(name, about)
-        .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))
+    client_command(name, about).arg(flag("json").help("Print JSON"))
 }
 
 /// A subcommand that connects to a node.
@@ -450,29 +405,16 @@ fn client_command(name: &'static str, about: &'static str) -> Command {
     Command::new(name)
         .about(about)
         .disable_help_flag(false)
+        .arg(option("host", "HOST").default_value("127.0.0.1").help("Host of the node to connect to"))
         .arg(
-            Arg::new("host")
-                .long("host")
-                .value_name("HOST")
-                .default_value("127.0.0.1")
-                .help("Host of the node to connect to"),
-        )
-        .arg(
-            Arg::new("port")
-                .long("port")
+            option("port", "PORT")
                 .short('p')
-                .value_name("PORT")
                 .default_value("6379")
                 .value_parser(number_in(1..=u16::MAX))
                 .help("Client port of that node"),
         )
-        .arg(
-            Arg::new("user")
-                .long("user")
-                .value_name("NAME")
-                .help("ACL user to authenticate as; if omitted, the user named `default`"),
-        )
-        .arg(Arg::new("password").long("password").value_name("PASSWORD").help(format!(
+        .arg(option("user", "NAME").help("ACL user to authenticate as; if omitted, the user named `default`"))
+        .arg(option("password", "PASSWORD").help(format!(
             "Password; prefer the {PASSWORD_VARIABLE} environment variable, because other users of this \
              machine can see the command line"
         )))
@@ -482,10 +424,8 @@ fn client_command(name: &'static str, about: &'static str) -> Command {
 /// The TLS flags, named as in redis-cli.
 fn tls_arguments() -> [Arg; 5] {
     let file = |name: &'static str, help: &'static str| {
-        let file = Arg::new(name).long(name).value_name("FILE").value_parser(value_parser!(PathBuf));
-        file.requires("tls").help(help)
+        option(name, "FILE").value_parser(value_parser!(PathBuf)).requires("tls").help(help)
     };
-    let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     [
         flag("tls").help("Connect with TLS"),
         file("cacert", "Trusted CA certificates (PEM); defaults to the system's CA certificates"),
