@@ -12,6 +12,7 @@ use std::time::Duration;
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
 use gyre_commands::error::ErrorCode;
+use indicatif::{ProgressBar, ProgressStyle};
 use redis::{
     ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
     TlsCertificates, Value,
@@ -62,10 +63,9 @@ impl ClientTlsOptions {
             };
             path.as_ref().map(read).transpose()
         };
-        let client_tls = match (read(&self.cert)?, read(&self.key)?) {
-            (Some(client_cert), Some(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
-            _ => None,
-        };
+        let client_tls = read(&self.cert)?
+            .zip(read(&self.key)?)
+            .map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
         Ok(TlsCertificates { client_tls, root_cert: read(&self.cacert)? })
     }
 }
@@ -128,10 +128,9 @@ impl NodeClient {
     /// Asks this client's node which nodes are up, and returns a client for each of them. The new clients
     /// have the same credentials and TLS options as this one.
     pub fn live_nodes(&self) -> Result<Vec<NodeClient>, CliError> {
-        let status = json(&self.query(&["GYRE", "STATUS"])?);
-        let nodes = status.get("nodes").and_then(Json::as_array).cloned().unwrap_or_default();
-        let is_up = |node: &&Json| node.get("up").and_then(Json::as_bool) == Some(true);
-        Ok(nodes.iter().filter(is_up).filter_map(|node| self.for_node(node)).collect())
+        let status = self.query_json(&["GYRE", "STATUS"])?;
+        let live_nodes = list_field(&status, "nodes").iter().filter(|node| node["up"] == true);
+        Ok(live_nodes.filter_map(|node| self.for_node(node)).collect())
     }
 
     /// A client for `node`, which is one entry in the node list of a `GYRE STATUS` reply.
@@ -146,11 +145,12 @@ impl NodeClient {
 
     /// Sends one command on a new connection and returns the reply.
     pub fn query(&self, args: &[&str]) -> Result<Value, CliError> {
-        let mut command = redis::Cmd::new();
-        args.iter().for_each(|arg| {
-            command.arg(*arg);
-        });
-        command.query(&mut self.connect()?).map_err(|error| self.error(&error))
+        redis::Cmd::new().arg(args).query(&mut self.connect()?).map_err(|error| self.error(&error))
+    }
+
+    /// Like [`NodeClient::query`], but converts the reply to JSON.
+    pub fn query_json(&self, args: &[&str]) -> Result<Json, CliError> {
+        self.query(args).map(|reply| json(&reply))
     }
 
     /// Converts `error` to a [`CliError`] that includes the node's address.
@@ -206,13 +206,13 @@ fn explain_error(error: &redis::RedisError) -> String {
 
 /// Prints the nodes of the cluster.
 pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
-    print(&json(&target.query(&["GYRE", "STATUS"])?), as_json, status_text)
+    print(&target.query_json(&["GYRE", "STATUS"])?, as_json, status_text)
 }
 
 /// Succeeds if the node `target` reports that any single node of the cluster can safely be stopped now.
 pub fn can_stop(target: &NodeClient) -> Result<(), CliError> {
-    let status = json(&target.query(&["GYRE", "STATUS"])?);
-    if status.get("can-stop").and_then(Json::as_bool) == Some(true) {
+    let status = target.query_json(&["GYRE", "STATUS"])?;
+    if status.get("can-stop") == Some(&Json::Bool(true)) {
         return Ok(());
     }
     Err(CliError::CannotStop { reason: field(&status, "cannot-stop-reason") })
@@ -220,12 +220,12 @@ pub fn can_stop(target: &NodeClient) -> Result<(), CliError> {
 
 /// Prints the replicas of each slot range.
 pub fn ring(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
-    print(&json(&target.query(&["GYRE", "RING"])?), as_json, ring_text)
+    print(&target.query_json(&["GYRE", "RING"])?, as_json, ring_text)
 }
 
 /// Prints the hints that a node holds for other nodes.
 pub fn hints(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
-    print(&json(&target.query(&["GYRE", "HINTS"])?), as_json, hints_text)
+    print(&target.query_json(&["GYRE", "HINTS"])?, as_json, hints_text)
 }
 
 /// Prints `reply` as JSON if `as_json` is set, or else as formatted by `text`.
@@ -271,6 +271,11 @@ pub fn field(object: &Json, name: &str) -> String {
     object.get(name).map(plain_text).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".into())
 }
 
+/// The array `name` of `object`; empty if there is no such array.
+pub fn list_field<'a>(object: &'a Json, name: &str) -> &'a [Json] {
+    object.get(name).and_then(Json::as_array).map_or(&[], Vec::as_slice)
+}
+
 fn status_text(status: &Json) -> String {
     let mut text = format!("Cluster  {} ({})\n", field(status, "cluster-name"), field(status, "cluster-id"));
     let (state, epoch, factor) =
@@ -288,7 +293,7 @@ fn status_text(status: &Json) -> String {
         oldest => format!("Oldest unrepaired range: {oldest} s\n"),
     };
     text += &tombstone_gc_text(status);
-    let warnings = status.get("warnings").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
+    let warnings = list_field(status, "warnings");
     text += &warnings.iter().map(|warning| format!("WARNING  {}\n", plain_text(warning))).collect::<String>();
     text.push('\n');
     let header = [
@@ -305,7 +310,7 @@ fn status_text(status: &Json) -> String {
         "VERSION",
         "NODE",
     ];
-    let nodes = status.get("nodes").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
+    let nodes = list_field(status, "nodes");
     let rows = nodes.iter().map(|node| {
         [
             state_code(node),
@@ -354,7 +359,7 @@ fn tombstone_gc_text(status: &Json) -> String {
 
 /// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
 fn state_code(node: &Json) -> String {
-    let liveness_letter = if node.get("up").and_then(Json::as_bool) == Some(true) { 'U' } else { 'D' };
+    let liveness_letter = if node["up"] == true { 'U' } else { 'D' };
     match field(node, "health").as_str() {
         "failed" => return format!("{liveness_letter}F"),
         "full" => return format!("{liveness_letter}R"),
@@ -380,9 +385,9 @@ fn percent(node: &Json, name: &str) -> String {
 }
 
 fn ring_text(ring: &Json) -> String {
-    let ranges = ring.get("ranges").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
+    let ranges = list_field(ring, "ranges");
     let rows = ranges.iter().map(|range| {
-        let replicas = range.get("replicas").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
+        let replicas = list_field(range, "replicas");
         let addresses: Vec<String> = replicas.iter().map(|replica| field(replica, "address")).collect();
         let (first, last) = (field(range, "first-slot"), field(range, "last-slot"));
         [
@@ -413,13 +418,13 @@ fn hints_text(hints: &Json) -> String {
         count("expired"),
         count("fallback-keys-deleted")
     );
-    let targets = hints.get("targets").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
+    let targets = list_field(hints, "targets");
     if targets.is_empty() {
         return text + "This node holds no hints.\n";
     }
     let header = ["", "ADDRESS", "KEYS", "BYTES", "OLDEST s", "KEYS/s", "REPLAYED", "FAILURES", "NODE"];
     let rows = targets.iter().map(|hint_target| {
-        let is_up = hint_target.get("up").and_then(Json::as_bool) == Some(true);
+        let is_up = hint_target["up"] == true;
         let names =
             ["address", "keys", "bytes", "oldest-seconds", "keys-per-second", "replayed", "failures", "id"];
         let [address, keys, bytes, oldest, rate, replayed, failures, id] =
@@ -447,6 +452,12 @@ fn table<const N: usize>(header: &[&str; N], rows: impl Iterator<Item = [String;
         column.set_padding((0, 2));
     });
     table.trim_fmt() + "\n"
+}
+
+/// Creates a progress bar from `template`. The bar is drawn only on a terminal.
+pub fn progress_bar(length: u64, template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template);
+    ProgressBar::new(length).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
 #[cfg(test)]

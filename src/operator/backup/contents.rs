@@ -7,11 +7,10 @@ use std::{fs, io};
 use gyre_storage::{Checkpoint, KeyRef, PREFIX_END, Record, SLOTS, Slot, UnixMillis, Version};
 use serde_json::Value as Json;
 
-use super::{Backup, BackupError, file_error, file_name_field, list_field, number_field};
+use super::{Backup, BackupError, file_error, file_name_field, number_field};
 use crate::client::databases::is_client_db;
 use crate::files;
-use crate::operator::import::progress_bar;
-use crate::operator::status::field;
+use crate::operator::status::{field, list_field, progress_bar};
 use crate::worker::node::wall_us;
 
 const PROGRESS_TEMPLATE: &str = "{bar:30} {percent:>3} % of the keys  {eta} left";

@@ -24,7 +24,7 @@ pub use restore::restore;
 pub use take::take;
 
 use super::import::ImportError;
-use super::status::{CliError, field};
+use super::status::{CliError, field, list_field};
 use crate::client::commands::gyre::backup::is_plain_file_name;
 use crate::control::rejoin::STORE_DIR;
 
@@ -139,10 +139,6 @@ fn down_owners(status: &Json) -> impl Iterator<Item = &Json> {
         .iter()
         .filter(owns_slots)
         .filter(|node| node.get("up") != Some(&Json::Bool(true)))
-}
-
-fn list_field<'a>(object: &'a Json, name: &str) -> &'a [Json] {
-    object.get(name).and_then(Json::as_array).map_or(&[], Vec::as_slice)
 }
 
 fn number_field(object: &Json, name: &'static str) -> Result<u64, BackupError> {

@@ -15,7 +15,7 @@ use super::{Backup, BackupError, MANIFEST_FILE, down_owners, number_field};
 use crate::client::acl::users::is_users_key;
 use crate::operator::import::server::databases;
 use crate::operator::import::sink::{self, Sink};
-use crate::operator::status::{NodeClient, field, json, key_count_text};
+use crate::operator::status::{NodeClient, field, key_count_text};
 
 /// A collection is sent in chunks of about this many bytes, to keep the workers' event-loop iterations short.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -32,7 +32,7 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
     let backup =
         if dir.join(MANIFEST_FILE).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
     let backup = backup.ok_or_else(|| BackupError::NoBackup { dir: dir.to_path_buf() })?;
-    let status = json(&target.query(&["GYRE", "STATUS"])?);
+    let status = target.query_json(&["GYRE", "STATUS"])?;
     let down_addresses: Vec<String> = down_owners(&status).map(|node| field(node, "address")).collect();
     if !down_addresses.is_empty() {
         return Err(BackupError::NodesDown { down_owners: down_addresses.join(", ") });

@@ -14,10 +14,10 @@ use serde_json::Value as Json;
 
 use super::{
     Backup, BackupError, MANIFEST_FILE, PARTIAL_DIR, SST_SUFFIX, down_owners, file_error, file_name_field,
-    list_field, number_field,
+    number_field,
 };
-use crate::operator::import::{progress_bar, sink};
-use crate::operator::status::{NodeClient, field, json};
+use crate::operator::import::sink;
+use crate::operator::status::{NodeClient, field, json, list_field, progress_bar};
 
 const PROGRESS_TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left";
 /// Timestamp format of a backup's name. Avoids colons, which `tar` and `scp` interpret as a host separator.
@@ -77,10 +77,10 @@ fn take_under_lock(client: &NodeClient, dir: &Path) -> Result<(), BackupError> {
 
 /// Takes a checkpoint on every node that is up. Returns those nodes and the manifest.
 fn create_checkpoints(client: &NodeClient) -> Result<(Vec<CheckpointSource>, Json), BackupError> {
-    let ring = json(&client.query(&["GYRE", "RING"])?);
-    let status = json(&client.query(&["GYRE", "STATUS"])?);
+    let ring = client.query_json(&["GYRE", "RING"])?;
+    let status = client.query_json(&["GYRE", "STATUS"])?;
     let sources = in_parallel(client.live_nodes()?, CheckpointSource::create_checkpoint)?;
-    if json(&client.query(&["GYRE", "STATUS"])?).get("epoch") != ring.get("epoch") {
+    if client.query_json(&["GYRE", "STATUS"])?.get("epoch") != ring.get("epoch") {
         return Err(BackupError::RingChanged);
     }
     let mut downtime_seconds = 0;

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{DevError, DevNodeSpec, MEMORY_VARIABLE, PER_NODE_VARIABLES};
+use super::{DevError, DevNodeSpec, MEMORY_VARIABLE, PER_NODE_VARIABLES, system_error};
 
 /// Maximum number of bytes shown from the end of a log.
 const TAIL_BYTES: u64 = 2_000;
@@ -32,14 +32,13 @@ impl NodeProcess {
         arguments: &[String],
         memory: &OsStr,
     ) -> Result<NodeProcess, DevError> {
-        let to_error = |action: String| move |source: io::Error| DevError::System { action, source };
-        fs::create_dir_all(&spec.dir).map_err(to_error(format!("create {}", spec.dir.display())))?;
+        fs::create_dir_all(&spec.dir).map_err(system_error(format!("create {}", spec.dir.display())))?;
         let path = spec.log_path();
         let open = || -> io::Result<(File, File)> {
             let log = OpenOptions::new().create(true).append(true).open(&path)?;
             Ok((log.try_clone()?, log))
         };
-        let (out, err) = open().map_err(to_error(format!("open {}", path.display())))?;
+        let (out, err) = open().map_err(system_error(format!("open {}", path.display())))?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(out).stderr(err);
         PER_NODE_VARIABLES.iter().for_each(|name| {
@@ -49,7 +48,7 @@ impl NodeProcess {
         // Use a separate process group, so that Ctrl-C reaches only `gyre dev`, which then stops the nodes
         // gracefully.
         command.process_group(0);
-        let child = command.spawn().map_err(to_error(format!("start node {}", spec.number)))?;
+        let child = command.spawn().map_err(system_error(format!("start node {}", spec.number)))?;
         Ok(NodeProcess { spec: spec.clone(), child })
     }
 

@@ -121,10 +121,6 @@ impl DevNodeSpec {
 /// Fails if the cluster cannot be started, or if all of its nodes exit. Any running nodes are stopped before
 /// the error is returned.
 pub fn run(options: &DevOptions) -> Result<(), DevError> {
-    let system_error = |action: &str| {
-        let action = action.to_string();
-        move |source| DevError::System { action, source }
-    };
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(system_error("handle signals"))?;
     let program = std::env::current_exe().map_err(system_error("find this program"))?;
     let node_specs = node_specs(options)?;
@@ -134,29 +130,24 @@ pub fn run(options: &DevOptions) -> Result<(), DevError> {
     let memory = std::env::var_os(MEMORY_VARIABLE)
         .unwrap_or_else(|| memory::default_bytes_per_node(node_specs.len()).to_string().into());
     let mut nodes = Vec::new();
-    for spec in &node_specs {
-        match NodeProcess::start(
-            &program,
-            spec,
-            &server_arguments(options, &node_specs, spec, tls.as_ref()),
-            &memory,
-        ) {
-            Ok(node) => nodes.push(node),
-            Err(error) => {
-                stop(&mut nodes, &mut signals);
-                return Err(error);
-            }
-        }
-    }
-    let result = supervise(&mut nodes, &node_specs, tls.as_ref(), &mut signals);
+    let start_result = node_specs.iter().try_for_each(|spec| {
+        let arguments = server_arguments(options, &node_specs, spec, tls.as_ref());
+        NodeProcess::start(&program, spec, &arguments, &memory).map(|node| nodes.push(node))
+    });
+    let result = start_result.and_then(|()| supervise(&mut nodes, &node_specs, tls.as_ref(), &mut signals));
     stop(&mut nodes, &mut signals);
     result
 }
 
+/// Converts an I/O error to the failure of `action`.
+fn system_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> DevError {
+    |source| DevError::System { action: action.into(), source }
+}
+
 fn node_specs(options: &DevOptions) -> Result<Vec<DevNodeSpec>, DevError> {
     let out_of_range = || DevError::PortOutOfRange { nodes: options.node_count, port: options.first_port };
-    let dir = std::path::absolute(&options.dir)
-        .map_err(|source| DevError::System { action: format!("find {}", options.dir.display()), source })?;
+    let dir =
+        std::path::absolute(&options.dir).map_err(system_error(format!("find {}", options.dir.display())))?;
     let spec_at = |index: u16| {
         let port = options.first_port.checked_add(index).ok_or_else(out_of_range)?;
         let peer_port = port.checked_add(PEER_PORT_OFFSET).ok_or_else(out_of_range)?;

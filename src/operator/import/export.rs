@@ -9,8 +9,8 @@ use std::time::Instant;
 use gyre_rdb::RdbWriter;
 
 use super::server::{ExpirySource, PROGRESS_TEMPLATE, databases, for_each_key, libraries};
-use super::{ImportError, TransferSummary, progress_bar, sink};
-use crate::operator::status::NodeClient;
+use super::{ImportError, TransferSummary, sink};
+use crate::operator::status::{NodeClient, progress_bar};
 
 /// Writes all keys and function libraries to an RDB file, reading them through `client`. The file appears at
 /// `path` only once it is complete.

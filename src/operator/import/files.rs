@@ -15,8 +15,8 @@ use indicatif::ProgressBar;
 
 use super::replay::{AofReplay, postponed_expiry_ms};
 use super::sink::{ImportValue, Sink, load_library};
-use super::{ImportError, TransferSummary, progress_bar};
-use crate::operator::status::NodeClient;
+use super::{ImportError, TransferSummary};
+use crate::operator::status::{NodeClient, progress_bar};
 
 /// Memory limit for decoding one key or command.
 const DECODED_BYTES_MAX: u64 = 4 << 30;

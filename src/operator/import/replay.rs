@@ -26,8 +26,8 @@ use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
 use super::server::{self, ExpirySource};
 use super::sink::{self, Sink, is_permanent};
 use super::staging::StagingNode;
-use super::{ImportError, TransferSummary, progress_bar};
-use crate::operator::status::{NodeClient, error_text};
+use super::{ImportError, TransferSummary};
+use crate::operator::status::{NodeClient, error_text, progress_bar};
 
 /// The amount added to every expiry time on the staging node: a thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;

@@ -9,7 +9,7 @@
 //! transaction. Using a transaction for every key would be much slower if the source is a Gyre cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use gyre_commands::error::ErrorCode;
 use gyre_rdb::restore;
@@ -20,8 +20,9 @@ use redis::{
 };
 
 use super::sink::{IO_TIMEOUT, ImportValue, Sink, load_library};
-use super::{ImportError, TransferSummary, progress_bar};
-use crate::operator::status::{NodeClient, error_code, error_text};
+use super::{ImportError, TransferSummary};
+use crate::operator::status::{NodeClient, error_code, error_text, progress_bar};
+use crate::worker::node::wall_us;
 
 /// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
 /// server treats the TLS handshake as an incomplete request, and waits indefinitely for the rest.
@@ -103,8 +104,7 @@ impl ExpirySource {
 }
 
 fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+    wall_us() / 1_000
 }
 
 /// Imports all keys from the server at `url`, or from all masters if that server is part of a Redis Cluster.

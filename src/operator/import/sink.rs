@@ -3,12 +3,13 @@
 //! Strings are written with `SET`, which is fastest, and all other types with `RESTORE`. Both are idempotent,
 //! so a batch is retried after a transient error or a lost connection.
 
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use gyre_commands::error::ErrorCode;
+use parking_lot::Mutex;
 use redis::{Cmd, ConnectionLike, ServerError, Value};
 
 use super::{ImportError, TransferSummary};
@@ -118,12 +119,8 @@ impl Sink {
         // empty.
         self.queue = mpsc::sync_channel(0).0;
         self.join()?;
-        Ok(std::mem::take(&mut lock(&self.summary)))
+        Ok(std::mem::take(&mut self.summary.lock()))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The command that writes a key.
@@ -135,23 +132,13 @@ fn command(key: &[u8], expiry_ms: Option<u64>, value: ImportValue<'_>, keep_exis
         ImportValue::String(string) => {
             let mut set = redis::cmd("SET");
             set.arg(key).arg(string);
-            if let Some(at_ms) = expiry_ms {
-                set.arg("PXAT").arg(at_ms);
-            }
-            if keep_existing {
-                set.arg("NX");
-            }
+            set.arg(expiry_ms.map(|at_ms| ("PXAT", at_ms))).arg(keep_existing.then_some("NX"));
             set
         }
         ImportValue::DumpPayload(payload) => {
             let mut restore = redis::cmd("RESTORE");
             restore.arg(key).arg(expiry_ms.unwrap_or(0)).arg(payload);
-            if expiry_ms.is_some() {
-                restore.arg("ABSTTL");
-            }
-            if !keep_existing {
-                restore.arg("REPLACE");
-            }
+            restore.arg(expiry_ms.map(|_| "ABSTTL")).arg((!keep_existing).then_some("REPLACE"));
             restore
         }
     }
@@ -192,7 +179,7 @@ struct BatchWriter {
 impl BatchWriter {
     fn run(&mut self, batches: &Mutex<Receiver<Batch>>) -> Result<(), CliError> {
         loop {
-            let next_batch = lock(batches).recv();
+            let next_batch = batches.lock().recv();
             let Ok(batch) = next_batch else { return Ok(()) };
             let mut attempts = 1;
             while let Err(error) = self.write(&batch, attempts > 1) {
@@ -236,11 +223,11 @@ impl BatchWriter {
             self.send_pipeline(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
         if let Some(Value::ServerError(error)) = select_replies.first() {
             let reason = format!("database {}: {}", batch.db, error_text(error));
-            batch.keys.iter().for_each(|key| lock(&self.summary).record_failure(key, &reason));
+            batch.keys.iter().for_each(|key| self.summary.lock().record_failure(key, &reason));
             return Ok(());
         }
         let replies = self.send_pipeline(&batch.commands, batch.keys.len())?;
-        let mut summary = lock(&self.summary);
+        let mut summary = self.summary.lock();
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
                 Value::ServerError(error) if error_code(error) == ErrorCode::BusyKey => {

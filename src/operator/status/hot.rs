@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use serde_json::{Value as Json, json as object};
 
-use super::{CliError, NodeClient, field, json, print, table};
+use super::{CliError, NodeClient, field, print, table};
 
 /// Prints the most frequently accessed keys in the cluster.
 pub fn hot(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
@@ -13,7 +13,7 @@ pub fn hot(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     // and the size of the value in bytes.
     let mut keys: HashMap<(String, u64), [u64; 3]> = HashMap::new();
     for node in target.live_nodes()? {
-        for key in json(&node.query(&["GYRE", "HOTKEYS", "128"])?).as_array().into_iter().flatten() {
+        for key in node.query_json(&["GYRE", "HOTKEYS", "128"])?.as_array().into_iter().flatten() {
             let number_field = |name| key.get(name).and_then(Json::as_u64).unwrap_or_default();
             let totals = keys.entry((field(key, "key"), number_field("db"))).or_default();
             *totals = [

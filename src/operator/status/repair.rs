@@ -5,10 +5,10 @@ use std::io::{self, IsTerminal};
 use std::thread;
 use std::time::Duration;
 
-use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar};
 use serde_json::Value as Json;
 
-use super::{CliError, NodeClient, field, json, print, table};
+use super::{CliError, NodeClient, field, list_field, print, progress_bar, table};
 
 /// Interval at which the nodes are polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -49,7 +49,7 @@ pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(),
         let mut is_busy = false;
         down_addresses.clear();
         for target in &targets {
-            let status = json(&target.query(&["GYRE", "REPAIR", "STATUS"])?);
+            let status = target.query_json(&["GYRE", "REPAIR", "STATUS"])?;
             is_busy |= bars.update(&status);
             down_addresses.extend(down_peer_addresses(&status));
         }
@@ -66,12 +66,15 @@ pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(),
 
 /// Addresses of the replicas that are down.
 fn down_peer_addresses(status: &Json) -> impl Iterator<Item = String> {
-    peers(status).iter().filter(|peer| field(peer, "state") == "down").map(|peer| field(peer, "address"))
+    list_field(status, "peers")
+        .iter()
+        .filter(|peer| field(peer, "state") == "down")
+        .map(|peer| field(peer, "address"))
 }
 
 /// Prints the repair status.
 pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
-    print(&json(&target.query(&["GYRE", "REPAIR", "STATUS"])?), as_json, render_text)
+    print(&target.query_json(&["GYRE", "REPAIR", "STATUS"])?, as_json, render_text)
 }
 
 /// One progress bar per anti-entropy session.
@@ -91,7 +94,7 @@ impl ProgressBars {
     fn update(&mut self, status: &Json) -> bool {
         let node = field(status, "node");
         let mut is_busy = false;
-        for peer in peers(status) {
+        for peer in list_field(status, "peers") {
             let state = field(peer, "state");
             is_busy |= state == "running" || state == "waiting";
             let key = (node.clone(), field(peer, "id"));
@@ -122,8 +125,7 @@ impl ProgressBars {
 }
 
 fn new_bar() -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:30} {pos:>5}/{len} slots  {elapsed}  {msg}");
-    ProgressBar::new(0).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
+    progress_bar(0, "{bar:30} {pos:>5}/{len} slots  {elapsed}  {msg}")
 }
 
 fn render_text(status: &Json) -> String {
@@ -134,7 +136,7 @@ fn render_text(status: &Json) -> String {
     };
     let mut text = format!("Node     {}\n", get("node"));
     text += &format!("Repair   runs {interval}, and transfers up to {} records/s\n", get("rate"));
-    if peers(status).is_empty() {
+    if list_field(status, "peers").is_empty() {
         return text + "Anti-entropy is idle, because this node shares no slots with another node.\n";
     }
     let (oldest, slot) = (get("oldest-unrepaired-seconds"), get("oldest-unrepaired-slot"));
@@ -170,7 +172,7 @@ fn render_text(status: &Json) -> String {
         "LAST ERROR",
         "NODE",
     ];
-    let rows = peers(status).iter().map(|peer| {
+    let rows = list_field(status, "peers").iter().map(|peer| {
         let initiator =
             if peer.get("initiator").and_then(Json::as_bool) == Some(true) { "local" } else { "peer" };
         let names = ["address", "state", "slots", "slots-done", "slots-total", "oldest-unrepaired-seconds"];
@@ -189,10 +191,6 @@ DONE, TOTAL: the slots compared so far, and all slots to compare, in the running
 OLDEST s: the seconds since the least recently repaired slot was compared with the peer.
 FAILURES: the number of consecutive failed sessions.
 ";
-
-fn peers(status: &Json) -> &[Json] {
-    status.get("peers").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default()
-}
 
 fn number_field(object: &Json, name: &str) -> u64 {
     object.get(name).and_then(Json::as_u64).unwrap_or(0)

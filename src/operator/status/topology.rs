@@ -4,10 +4,10 @@ use std::io::{self, IsTerminal};
 use std::thread;
 use std::time::Duration;
 
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::HumanBytes;
 use serde_json::Value as Json;
 
-use super::{CliError, NodeClient, field, json, print, table};
+use super::{CliError, NodeClient, field, list_field, print, progress_bar, table};
 
 /// Interval at which the node is polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,7 +32,7 @@ pub fn show(
     if should_wait {
         wait_for_transition(target)?;
     }
-    print(&json(&target.query(&["GYRE", "TOPOLOGY"])?), as_json, render_text)
+    print(&target.query_json(&["GYRE", "TOPOLOGY"])?, as_json, render_text)
 }
 
 /// Requests a ring transition by sending `GYRE TOPOLOGY` with the arguments `args`. On a terminal, shows
@@ -46,7 +46,7 @@ pub fn request_change(target: &NodeClient, args: &[&str], output: OutputOptions)
 
 /// Cancels the pending ring transitions, and reports whether there were any.
 pub fn cancel(target: &NodeClient, output: OutputOptions) -> Result<(), CliError> {
-    let was_pending = has_pending_change(&json(&target.query(&["GYRE", "TOPOLOGY"])?));
+    let was_pending = has_pending_change(&target.query_json(&["GYRE", "TOPOLOGY"])?);
     request_change(target, &["CANCEL"], output)?;
     if was_pending {
         eprintln!("The pending changes were canceled.");
@@ -57,12 +57,11 @@ pub fn cancel(target: &NodeClient, output: OutputOptions) -> Result<(), CliError
 }
 
 fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
-    let style = ProgressStyle::with_template("{bar:30} {percent:>3} %  {elapsed}, {eta} left  {msg}");
-    let bar = ProgressBar::new(100).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    let bar = progress_bar(100, "{bar:30} {percent:>3} %  {elapsed}, {eta} left  {msg}");
     let mut idle_polls = 0;
     while idle_polls < IDLE_POLLS_UNTIL_DONE {
         thread::sleep(POLL_INTERVAL);
-        let status = json(&target.query(&["GYRE", "TOPOLOGY"])?);
+        let status = target.query_json(&["GYRE", "TOPOLOGY"])?;
         let is_busy =
             ["changing", "restoring"].iter().any(|name| status.get(name) == Some(&Json::Bool(true)));
         idle_polls = if is_busy { 0 } else { idle_polls + 1 };
@@ -79,11 +78,7 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
 
 /// The progress of the data transfer, in percent, on the node that is furthest behind.
 fn lowest_progress_percent(status: &Json) -> u64 {
-    nodes(status).iter().filter_map(|node| node.get("percent")?.as_u64()).min().unwrap_or(100)
-}
-
-fn nodes(status: &Json) -> &[Json] {
-    status.get("nodes").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default()
+    list_field(status, "nodes").iter().filter_map(|node| node.get("percent")?.as_u64()).min().unwrap_or(100)
 }
 
 /// Whether a ring transition is in progress, or has been requested and has not started yet.
@@ -99,7 +94,7 @@ pub(super) fn replication_factor_text(status: &Json) -> String {
     if requested != factor {
         text += &format!(" (changing to {requested})");
     }
-    let node_count = nodes(status).iter().filter(|node| node["state"] != "left").count();
+    let node_count = list_field(status, "nodes").iter().filter(|node| node["state"] != "left").count();
     if node_count > 0 && requested.as_u64() > Some(node_count as u64) {
         text += &format!(", but limited to {node_count} by the number of nodes");
     }
@@ -132,7 +127,7 @@ fn render_text(status: &Json) -> String {
         waiting => format!("Status      {waiting}\n"),
     };
     text.push('\n');
-    let rows = nodes(status).iter().map(|node| {
+    let rows = list_field(status, "nodes").iter().map(|node| {
         let bytes = |name| HumanBytes(node.get(name).and_then(Json::as_u64).unwrap_or_default());
         let [progress, copied_bytes, speed, time_left] = match field(node, "percent").as_str() {
             "100" => ["-"; 4].map(str::to_string),
