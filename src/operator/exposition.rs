@@ -1,14 +1,12 @@
 //! `/metrics`: renders the Prometheus text exposition format on each scrape.
 
+use gyre_cluster::control::ControlStatus;
 use gyre_cluster::coordinator::{OperationClass, Statistics};
 use gyre_cluster::evict::EvictionStatus;
 use gyre_cluster::hints::HintTargetStatus;
 use gyre_cluster::level::Consistency;
 use gyre_cluster::pubsub::ByKind;
-use gyre_cluster::repair::RepairStatus;
 use gyre_cluster::sweep::SweepStatus;
-use gyre_cluster::tombstone_gc::GcStatus;
-use gyre_cluster::transition::TransitionProgress;
 use gyre_storage::{HintCounts, StoreStats};
 use prometheus::core::Collector;
 use prometheus::proto::{Bucket, Histogram as HistogramProto, Metric, MetricType};
@@ -61,22 +59,15 @@ pub struct MetricsSnapshot {
     pub ring_members: u64,
     /// The current epoch of the ring.
     pub ring_epoch: u64,
-    /// This node's streaming progress during a ring transition.
-    pub streaming_progress: TransitionProgress,
     /// Whether the store is *poisoned*: a write or sync has failed, so the store rejects all further writes.
     pub is_store_poisoned: bool,
+    /// The status of the background tasks, such as hinted handoff, anti-entropy and tombstone GC.
+    pub control: ControlStatus,
     pub clock: ClockMetrics,
     pub store: StoreStats,
     pub hint_counts: HintCounts,
-    /// The nodes for which this node holds hints.
-    pub hint_targets: Vec<HintTargetStatus>,
-    /// Statistics of the expiry sweeper.
-    pub sweep_status: SweepStatus,
-    pub eviction_status: EvictionStatus,
-    pub tombstone_gc: GcStatus,
     /// Age of the oldest GC watermark; `None` while some slot has no watermark yet.
     pub gc_watermark_age_seconds: Option<u64>,
-    pub repair: RepairStatus,
     /// Seconds since anti-entropy last completed for the least recently repaired slot.
     pub repair_age_seconds: Option<u64>,
     pub peer_metrics: Vec<PeerMetrics>,
@@ -113,10 +104,10 @@ pub fn render(metrics: &Metrics, snapshot: &MetricsSnapshot) -> String {
     clock::add(&mut families, &snapshot.clock);
     add_peer_metrics(&mut families, &snapshot.peer_metrics);
     add_hint_metrics(&mut families, snapshot);
-    repair::add(&mut families, &snapshot.repair, snapshot.repair_age_seconds);
-    add_expiry_sweep_metrics(&mut families, &snapshot.sweep_status);
-    add_eviction_metrics(&mut families, &snapshot.eviction_status);
-    tombstone_gc::add(&mut families, &snapshot.tombstone_gc, snapshot.gc_watermark_age_seconds);
+    repair::add(&mut families, &snapshot.control.repair, snapshot.repair_age_seconds);
+    add_expiry_sweep_metrics(&mut families, &snapshot.control.sweep);
+    add_eviction_metrics(&mut families, &snapshot.control.eviction);
+    tombstone_gc::add(&mut families, &snapshot.control.gc, snapshot.gc_watermark_age_seconds);
     store::add(&mut families, &snapshot.store);
     families.0.extend(prometheus::process_collector::ProcessCollector::for_self().collect());
     families.text()
@@ -125,27 +116,19 @@ pub fn render(metrics: &Metrics, snapshot: &MetricsSnapshot) -> String {
 /// Adds the metrics of the node's identity and health, and of the ring.
 fn add_node_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
     let info = [("version", snapshot.version), ("node", snapshot.node_id.as_str())];
-    out.gauges(
-        "gyre_node_info",
-        "Always 1; the labels give the node's ID and Gyre's version.",
-        [(&info[..], 1)],
-    );
+    out.gauges("gyre_node_info", "Always 1; the labels give the node's ID and Gyre's version.", [(info, 1)]);
     out.gauge("gyre_uptime_seconds", "Seconds since the node started.", snapshot.uptime_seconds);
     out.gauge(
         "gyre_ring_bootstrapped",
         "1 once the cluster has bootstrapped (completed its initial formation).",
         u64::from(snapshot.is_bootstrapped),
     );
-    let (current_state, help) = (
-        snapshot.health.state,
-        "1 for the node's current health state, 0 for the other states; /healthz explains the current state.",
-    );
-    let states = Vec::from_iter(
-        HealthState::VARIANTS
-            .iter()
-            .map(|&state| ([("state", state.name())], u64::from(state == current_state))),
-    );
-    out.gauges("gyre_health", help, states.iter().map(|(labels, value)| (&labels[..], *value)));
+    let help =
+        "1 for the node's current health state, 0 for the other states; /healthz explains the current state.";
+    let states = HealthState::VARIANTS
+        .iter()
+        .map(|&state| ([("state", state.name())], u64::from(state == snapshot.health.state)));
+    out.gauges("gyre_health", help, states);
     let without_quorum = snapshot.health.coverage.assigned_slots - snapshot.health.coverage.majority_slots;
     out.gauge(
         "gyre_slots_without_quorum",
@@ -158,23 +141,20 @@ fn add_node_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
         "Epoch of the ring, which increases with each step of a ring transition.",
         snapshot.ring_epoch,
     );
-    let (percent, bytes) =
-        (snapshot.streaming_progress.percent(), snapshot.streaming_progress.bytes_received);
     out.gauge(
         "gyre_ring_streamed_percent",
         "Progress of the data streaming to this node in the current ring transition, in percent.",
-        percent.into(),
+        snapshot.control.transition_progress.percent().into(),
     );
     out.gauge(
         "gyre_ring_streamed_bytes",
         "Bytes streamed to this node in the current ring transition.",
-        bytes,
+        snapshot.control.transition_progress.bytes_received,
     );
-    let poisoned = u64::from(snapshot.is_store_poisoned);
     out.gauge(
         "gyre_store_failed",
         "1 when the store rejects all writes because a write or sync to disk has failed.",
-        poisoned,
+        u64::from(snapshot.is_store_poisoned),
     );
 }
 
@@ -187,11 +167,10 @@ fn add_client_metrics(out: &mut MetricFamilies, metrics: &Metrics, snapshot: &Me
         "Client connections accepted.",
         snapshot.connections_accepted,
     );
-    let rejected = snapshot.connections_rejected;
     out.counter(
         "gyre_client_connections_rejected_total",
         "Client connections rejected because the maxclients limit was reached.",
-        rejected,
+        snapshot.connections_rejected,
     );
     out.counter(
         "gyre_client_output_limit_disconnects_total",
@@ -200,11 +179,10 @@ fn add_client_metrics(out: &mut MetricFamilies, metrics: &Metrics, snapshot: &Me
     );
     let ByKind { channels, patterns, shard_channels } = snapshot.subscriptions;
     let counts = [("channel", channels), ("pattern", patterns), ("shard", shard_channels)];
-    let counts = counts.map(|(kind, count)| ([("kind", kind)], count as u64));
     out.gauges(
         "gyre_pubsub_subscriptions",
         "Channels, patterns and shard channels that this node's clients subscribe to.",
-        counts.iter().map(|(labels, count)| (&labels[..], *count)),
+        counts.map(|(kind, count)| ([("kind", kind)], count as u64)),
     );
     out.counter(
         "gyre_pubsub_dropped_messages_total",
@@ -215,24 +193,18 @@ fn add_client_metrics(out: &mut MetricFamilies, metrics: &Metrics, snapshot: &Me
     out.counter("gyre_key_hits_total", "Reads of keys that existed.", totals.hits);
     out.counter("gyre_key_misses_total", "Reads of keys that did not exist.", totals.misses);
     out.counter("gyre_client_sent_bytes_total", "Bytes sent to clients.", totals.bytes_out);
-    let errors = metrics.public_errors();
-    let by_code: Vec<_> = errors.iter().map(|(code, count)| ([("code", *code)], *count)).collect();
     out.gauges(
         "gyre_error_replies",
         "Error replies sent since the last CONFIG RESETSTAT, by error code.",
-        by_code.iter().map(|(labels, count)| (&labels[..], *count)),
+        metrics.public_errors().into_iter().map(|(code, count)| ([("code", code)], count)),
     );
 }
 
 /// Adds the metrics of each command that clients have sent at least once.
 fn add_command_metrics(out: &mut MetricFamilies, command_stats: &[CommandStats]) {
-    let used_commands: Vec<_> = command_stats
-        .iter()
-        .filter(|command| command.calls + command.rejected > 0)
-        .map(|command| ([("command", command.name)], command))
-        .collect();
+    let used_commands = || command_stats.iter().filter(|command| command.calls + command.rejected > 0);
     let series_of = |value: fn(&CommandStats) -> u64| {
-        used_commands.iter().map(move |(labels, command)| (&labels[..], value(command)))
+        used_commands().map(move |command| ([("command", command.name)], value(command)))
     };
     out.counters("gyre_commands_total", "Commands executed.", series_of(|command| command.calls));
     out.counters(
@@ -245,17 +217,16 @@ fn add_command_metrics(out: &mut MetricFamilies, command_stats: &[CommandStats])
         "Commands rejected before execution.",
         series_of(|command| command.rejected),
     );
-    let latencies = used_commands.iter().map(|(labels, command)| histogram(&labels[..], command));
     out.family(
         "gyre_command_duration_seconds",
         "Time from the arrival of a command to its reply.",
         MetricType::HISTOGRAM,
-        latencies.collect(),
+        used_commands().map(histogram).collect(),
     );
 }
 
 /// The latency histogram of `command`.
-fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
+fn histogram(command: &CommandStats) -> Metric {
     let mut proto = HistogramProto::default();
     proto.set_sample_count(command.latency.count());
     proto.set_sample_sum(float(command.micros) / 1e6);
@@ -266,7 +237,7 @@ fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
         bucket
     });
     proto.set_bucket(buckets.collect());
-    let mut metric = metric_with_labels(labels);
+    let mut metric = metric_with_labels([("command", command.name)]);
     metric.set_histogram(proto);
     metric
 }
@@ -274,116 +245,104 @@ fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
 /// Adds the coordinator statistics. Each worker has its own, so they are summed over all `workers`.
 fn add_coordinator_metrics(out: &mut MetricFamilies, workers: &[Statistics]) {
     let sum = |value: fn(&Statistics) -> u64| workers.iter().map(value).sum::<u64>();
+    let levels = [(Consistency::One, "one"), (Consistency::Quorum, "quorum"), (Consistency::All, "all")];
     let mut outcomes = Vec::new();
     for class in OperationClass::ALL {
-        for level in [Consistency::One, Consistency::Quorum, Consistency::All] {
-            let mut counts = [("done", 0), ("unavailable", 0), ("timeout", 0), ("overloaded", 0)];
-            for worker in workers {
-                let outcome_counts = worker.outcomes(class, level);
-                let outcome_counts = [
-                    outcome_counts.completed,
-                    outcome_counts.unavailable,
-                    outcome_counts.timed_out,
-                    outcome_counts.overloaded,
-                ];
-                counts.iter_mut().zip(outcome_counts).for_each(|((_, count), increment)| *count += increment);
-            }
-            let labels = |outcome| {
-                [("operation", class.name()), ("consistency", level_name(level)), ("outcome", outcome)]
-            };
-            outcomes.extend(counts.map(|(outcome, count)| (labels(outcome), count)));
+        for (level, level_name) in levels {
+            let counts = || workers.iter().map(|worker| worker.outcomes(class, level));
+            let totals: [(&str, u64); 4] = [
+                ("done", counts().map(|counts| counts.completed).sum()),
+                ("unavailable", counts().map(|counts| counts.unavailable).sum()),
+                ("timeout", counts().map(|counts| counts.timed_out).sum()),
+                ("overloaded", counts().map(|counts| counts.overloaded).sum()),
+            ];
+            let labels =
+                |outcome| [("operation", class.name()), ("consistency", level_name), ("outcome", outcome)];
+            outcomes.extend(totals.map(|(outcome, count)| (labels(outcome), count)));
         }
     }
     out.counters(
         "gyre_operations_total",
         "Operations coordinated by this node, by kind of operation, consistency level and outcome.",
-        outcomes.iter().map(|(labels, count)| (&labels[..], *count)),
+        outcomes,
     );
     let mismatches = sum(|worker| worker.digest_mismatches);
     out.counter("gyre_digest_mismatches_total", "Reads whose replicas disagreed.", mismatches);
     let repairs = [
-        (&[("mode", "blocking")][..], sum(|worker| worker.repairs_blocking)),
-        (&[("mode", "background")][..], sum(|worker| worker.repairs_background)),
+        ([("mode", "blocking")], sum(|worker| worker.repairs_blocking)),
+        ([("mode", "background")], sum(|worker| worker.repairs_background)),
     ];
     out.counters(
         "gyre_read_repairs_total",
         "Read repairs sent to replicas. The mode is blocking if the read waited for the repair.",
         repairs,
     );
-    let retries = sum(|worker| worker.speculative_retries);
     out.counter(
         "gyre_speculative_retries_total",
         "Reads that were sent to an additional replica because the first replicas were slow to reply.",
-        retries,
+        sum(|worker| worker.speculative_retries),
     );
     let recovered = [
-        (&[("decision", "commit")][..], sum(|worker| worker.recovered_commits)),
-        (&[("decision", "abort")][..], sum(|worker| worker.recovered_aborts)),
+        ([("decision", "commit")], sum(|worker| worker.recovered_commits)),
+        ([("decision", "abort")], sum(|worker| worker.recovered_aborts)),
     ];
     out.counters(
         "gyre_transactions_recovered_total",
         "Transactions that were interrupted during their commit, and whose outcome this node has decided.",
         recovered,
     );
-    let many_siblings = sum(|worker| worker.writes_with_many_siblings);
     out.counter(
         "gyre_sibling_warnings_total",
         "Writes with a causal context that left their key with 25 or more siblings.",
-        many_siblings,
+        sum(|worker| worker.writes_with_many_siblings),
     );
-    let writes_that_dropped_siblings = sum(|worker| worker.writes_that_dropped_siblings);
     out.counter(
         "gyre_sibling_limit_exceeded_total",
         "Writes with a causal context that dropped all siblings of their key except the newest, because \
          the siblings were too many or too large.",
-        writes_that_dropped_siblings,
+        sum(|worker| worker.writes_that_dropped_siblings),
     );
-    let dropped = sum(|worker| worker.siblings_dropped);
     out.counter(
         "gyre_siblings_dropped_total",
         "Siblings dropped because the siblings of their key were too many or too large.",
-        dropped,
+        sum(|worker| worker.siblings_dropped),
     );
-    let forwarded = sum(|worker| worker.forwarded_rmws);
     out.counter(
         "gyre_rmw_forwarded_total",
         "Read-modify-writes that this node forwarded to the primary of their key.",
-        forwarded,
+        sum(|worker| worker.forwarded_rmws),
     );
     out.counter(
         "gyre_replica_requests_total",
         "Requests from peers that this node served as a replica.",
         sum(|worker| worker.served_requests),
     );
-    let fallback_writes = sum(|worker| worker.fallback_writes);
     out.counter(
         "gyre_sloppy_writes_total",
         "Rows written to fallback nodes in place of replicas that were down.",
-        fallback_writes,
+        sum(|worker| worker.fallback_writes),
     );
-    let unresponsive = sum(|worker| worker.times_marked_unresponsive);
     out.counter(
         "gyre_peers_unresponsive_total",
         "Times that a worker began to skip a peer because the connection to that peer had stalled.",
-        unresponsive,
+        sum(|worker| worker.times_marked_unresponsive),
     );
-    let (superseded, help) = (
-        sum(|worker| worker.superseded_writes),
+    out.counter(
+        "gyre_writes_superseded_total",
         "Writes resent with a new version because a replica may have held a greater version, as a result of \
          clock skew or a concurrent read-modify-write.",
+        sum(|worker| worker.superseded_writes),
     );
-    out.counter("gyre_writes_superseded_total", help, superseded);
     out.counter(
         "gyre_rmw_retries_total",
         "Read-modify-writes retried after a compare-and-set conflict between the primary and other \
          replicas, and transactions that had to run again.",
         sum(|worker| worker.conflict_retries),
     );
-    let timeout_hints = sum(|worker| worker.hints_for_missing_acks);
     out.counter(
         "gyre_write_timeout_hints_total",
         "Hints stored for live replicas that did not acknowledge a write.",
-        timeout_hints,
+        sum(|worker| worker.hints_for_missing_acks),
     );
 }
 
@@ -393,21 +352,16 @@ fn add_hint_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
         snapshot.hint_counts;
     out.gauge("gyre_hint_bytes", "Approximate size of the stored hints.", bytes);
     let events = [("stored", stored), ("replayed", replayed), ("dropped", dropped), ("expired", expired)];
-    let events = events.map(|(event, count)| ([("event", event)], count));
     out.counters(
         "gyre_hints_total",
         "Hints that were stored, replayed (delivered), dropped (not stored, because max-hint-bytes or \
          hint-window was exceeded) or expired (removed because of their age).",
-        events.iter().map(|(labels, count)| (&labels[..], *count)),
+        events.map(|(event, count)| ([("event", event)], count)),
     );
     let help = "Keys that this node stored in its role as a fallback, and removed after hinted handoff.";
     out.counter("gyre_hint_keys_removed_total", help, fallback_keys_deleted);
-    let targets: Vec<_> =
-        snapshot.hint_targets.iter().map(|target| (target.target.to_string(), target)).collect();
-    let labeled_targets: Vec<_> =
-        targets.iter().map(|(node_id, target)| ([("peer", node_id.as_str())], *target)).collect();
     let series_of = |value: fn(&HintTargetStatus) -> u64| {
-        labeled_targets.iter().map(move |(labels, target)| (&labels[..], value(target)))
+        snapshot.control.hints.iter().map(move |target| ([("peer", target.target)], value(target)))
     };
     out.gauges(
         "gyre_hint_keys",
@@ -419,11 +373,10 @@ fn add_hint_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
         "Age of the oldest hint for the peer.",
         series_of(|target| target.oldest_age_ms / 1_000),
     );
-    let rate = series_of(|target| target.rate);
     out.gauges(
         "gyre_hint_replay_keys_per_second",
         "Keys that hinted handoff has delivered to the peer in about the last second.",
-        rate,
+        series_of(|target| target.rate),
     );
 }
 
@@ -464,46 +417,34 @@ fn add_expiry_sweep_metrics(out: &mut MetricFamilies, status: &SweepStatus) {
     out.gauge("gyre_expiry_sweep_lag_seconds", help, lag_ms / 1_000);
 }
 
-fn level_name(level: Consistency) -> &'static str {
-    match level {
-        Consistency::One => "one",
-        Consistency::Quorum => "quorum",
-        Consistency::All => "all",
-    }
-}
-
 /// Adds the metrics that have one series for each peer.
 fn add_peer_metrics(out: &mut MetricFamilies, peer_metrics: &[PeerMetrics]) {
-    let labels: Vec<_> = peer_metrics.iter().map(|peer| ([("peer", peer.node_id.as_str())], peer)).collect();
-    let series_of =
-        |value: fn(&PeerMetrics) -> u64| labels.iter().map(move |(labels, peer)| (&labels[..], value(peer)));
+    let peers = || peer_metrics.iter().map(|peer| ([("peer", &peer.node_id)], peer));
+    let series_of = |value: fn(&PeerMetrics) -> u64| peers().map(move |(labels, peer)| (labels, value(peer)));
     out.gauges(
         "gyre_peer_up",
         "1 when this node considers the peer up.",
         series_of(|peer| u64::from(peer.is_up)),
     );
-    let phi = labels.iter().filter_map(|(labels, peer)| Some((&labels[..], peer.phi?)));
     out.float_gauges(
         "gyre_peer_phi",
         "The failure detector's suspicion level (phi) for the peer, which rises while its heartbeat is \
          overdue. Above phi-threshold (default 8), the peer is marked as down.",
-        phi,
+        peers().filter_map(|(labels, peer)| Some((labels, peer.phi?))),
     );
     clock::add_peers(out, peer_metrics);
-    let suspicions = series_of(|peer| peer.suspicions);
     out.counters(
         "gyre_peer_suspicions_total",
         "Times that the failure detector marked the peer as down.",
-        suspicions,
+        series_of(|peer| peer.suspicions),
     );
     let queued = series_of(|peer| peer.queued_bytes);
     out.gauges("gyre_peer_queued_bytes", "Bytes waiting to be sent to the peer.", queued);
     out.counters("gyre_peer_sent_bytes_total", "Bytes sent to the peer.", series_of(|peer| peer.sent_bytes));
-    let dropped = series_of(|peer| peer.messages_dropped);
     out.counters(
         "gyre_peer_dropped_messages_total",
         "Messages to the peer that were dropped because the send queue was full.",
-        dropped,
+        series_of(|peer| peer.messages_dropped),
     );
 }
 
@@ -512,6 +453,7 @@ mod tests {
     use std::collections::HashMap;
 
     use super::*;
+    use gyre_cluster::tombstone_gc::GcStatus;
     use gyre_commands::CommandSpec;
     use gyre_commands::table::lookup;
 
@@ -550,12 +492,13 @@ mod tests {
     fn the_values_of_a_snapshot_appear_in_the_rendered_metrics() {
         let mut snapshot =
             MetricsSnapshot { ring_members: 3, is_bootstrapped: true, ..MetricsSnapshot::default() };
-        (snapshot.streaming_progress.units_done, snapshot.streaming_progress.units_total) = (1, 4);
-        snapshot.sweep_status =
+        (snapshot.control.transition_progress.units_done, snapshot.control.transition_progress.units_total) =
+            (1, 4);
+        snapshot.control.sweep =
             SweepStatus { entries_processed: 9, rows_swept: 8, bytes_freed: 7, lag_ms: 12_345 };
-        snapshot.tombstone_gc = GcStatus { keys_purged: 21, rows_purged: 22, ..GcStatus::default() };
+        snapshot.control.gc = GcStatus { keys_purged: 21, rows_purged: 22, ..GcStatus::default() };
         snapshot.gc_watermark_age_seconds = Some(300_000);
-        snapshot.repair.totals.rows_received = 5;
+        snapshot.control.repair.totals.rows_received = 5;
         snapshot.repair_age_seconds = Some(61);
         snapshot.peer_metrics.push(PeerMetrics {
             node_id: "abc".into(),

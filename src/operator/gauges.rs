@@ -55,7 +55,6 @@ fn collect_snapshot(node: &Node, shared: &SharedState) -> MetricsSnapshot {
         coordinator_statistics: node.coordinator_statistics(),
         ring_members: node.ring().members().len() as u64,
         ring_epoch: (**topology).as_ref().map_or(0, |topology| topology.plan.epoch),
-        streaming_progress: control.transition_progress,
         is_store_poisoned: node.store.poison_error().is_some(),
         clock: ClockMetrics {
             is_trusted: control.clock_verdict.state == ClockState::Agreed,
@@ -70,12 +69,8 @@ fn collect_snapshot(node: &Node, shared: &SharedState) -> MetricsSnapshot {
             node.now().wall,
             node.started_at,
         ),
-        hint_targets: control.hints,
-        repair: control.repair,
-        sweep_status: control.sweep,
-        eviction_status: control.eviction,
-        tombstone_gc: control.gc,
         gc_watermark_age_seconds: tombstone_gc::gc_watermark_age_seconds(node),
         peer_metrics: peers.collect(),
+        control,
     }
 }

@@ -1,5 +1,6 @@
 //! Clock metrics.
 
+use super::families::NO_LABELS;
 use super::{MetricFamilies, PeerMetrics, float};
 
 /// The state of this node's clock.
@@ -18,31 +19,29 @@ pub struct ClockMetrics {
 
 /// Adds the metrics of this node's clock.
 pub(super) fn add(out: &mut MetricFamilies, clock: &ClockMetrics) {
-    let is_trusted = u64::from(clock.is_trusted);
     out.gauge(
         "gyre_clock_trusted",
         "1 when this node's wall clock agrees with the clocks of its peers.",
-        is_trusted,
+        u64::from(clock.is_trusted),
     );
     let help = "Correction that this node adds to its wall clock to match the time of its peers.";
     out.float_gauges(
         "gyre_clock_correction_seconds",
         help,
-        [(&[][..], micros_to_seconds(clock.correction_us))],
+        [(NO_LABELS, micros_to_seconds(clock.correction_us))],
     );
     let help = "How far this node's hybrid logical clock is ahead of the current time. Peers reject \
                 messages whose timestamp is ahead by more than max-clock-skew.";
-    out.float_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
+    out.float_gauges("gyre_clock_hlc_ahead_seconds", help, [(NO_LABELS, float(clock.ahead_ms) / 1e3)]);
     let help = "Messages rejected because the sender's clock was too far ahead.";
     out.counter("gyre_clock_rejections_total", help, clock.rejections);
 }
 
 /// Adds the metrics of the clock skew between this node and each peer whose clock has been measured.
 pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerMetrics]) {
-    let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node_id.as_str())], peer)).collect();
     let skew = |select: fn((i64, u64)) -> i64| {
-        let measured_skews = labels.iter().filter_map(|(labels, peer)| Some((labels, peer.clock_skew_us?)));
-        measured_skews.map(move |(labels, skew)| (&labels[..], micros_to_seconds(select(skew))))
+        let measured_skews = peers.iter().filter_map(|peer| Some((&peer.node_id, peer.clock_skew_us?)));
+        measured_skews.map(move |(id, skew)| ([("peer", id)], micros_to_seconds(select(skew))))
     };
     let help = "How far the wall clock of the peer is ahead of this node's.";
     out.float_gauges("gyre_peer_clock_skew_seconds", help, skew(|(ahead, _)| ahead));

@@ -4,7 +4,9 @@ use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricT
 use prometheus::{Encoder, TextEncoder};
 
 /// Label names and values of one series.
-pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
+pub(super) type Labels<V, const N: usize> = [(&'static str, V); N];
+
+pub(super) const NO_LABELS: Labels<&str, 0> = [];
 
 /// Metric families, in the order they were added.
 #[derive(Default)]
@@ -13,20 +15,20 @@ pub(super) struct MetricFamilies(pub(super) Vec<MetricFamily>);
 impl MetricFamilies {
     /// Adds a counter that has one series and no labels.
     pub(super) fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.counters(name, help, [(&[][..], value)]);
+        self.counters(name, help, [(NO_LABELS, value)]);
     }
 
     /// Adds a gauge that has one series and no labels.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: u64) {
-        self.gauges(name, help, [(&[][..], value)]);
+        self.gauges(name, help, [(NO_LABELS, value)]);
     }
 
     /// Adds a counter that has one series for each set of labels in `series`.
-    pub(super) fn counters<'a>(
+    pub(super) fn counters<V: ToString, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        series: impl IntoIterator<Item = (Labels<'a>, u64)>,
+        series: impl IntoIterator<Item = (Labels<V, N>, u64)>,
     ) {
         let metrics = series.into_iter().map(|(labels, value)| {
             let mut counter = Counter::default();
@@ -39,20 +41,20 @@ impl MetricFamilies {
     }
 
     /// Adds a gauge that has one series for each set of labels in `series`.
-    pub(super) fn gauges<'a>(
+    pub(super) fn gauges<V: ToString, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        series: impl IntoIterator<Item = (Labels<'a>, u64)>,
+        series: impl IntoIterator<Item = (Labels<V, N>, u64)>,
     ) {
         self.float_gauges(name, help, series.into_iter().map(|(labels, value)| (labels, float(value))));
     }
 
-    pub(super) fn float_gauges<'a>(
+    pub(super) fn float_gauges<V: ToString, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        series: impl IntoIterator<Item = (Labels<'a>, f64)>,
+        series: impl IntoIterator<Item = (Labels<V, N>, f64)>,
     ) {
         let metrics = series.into_iter().map(|(labels, value)| {
             let mut gauge = Gauge::default();
@@ -89,14 +91,14 @@ impl MetricFamilies {
 }
 
 /// A metric with these labels and no value yet.
-pub(super) fn metric_with_labels(labels: Labels<'_>) -> Metric {
-    let pair = |(name, value): &(&str, &str)| {
+pub(super) fn metric_with_labels<V: ToString, const N: usize>(labels: Labels<V, N>) -> Metric {
+    let pair = |(name, value): (&str, V)| {
         let mut pair = LabelPair::default();
-        pair.set_name((*name).into());
-        pair.set_value((*value).into());
+        pair.set_name(name.into());
+        pair.set_value(value.to_string());
         pair
     };
-    Metric::from_label(labels.iter().map(pair).collect())
+    Metric::from_label(labels.map(pair).into())
 }
 
 /// Converts `value` to `f64`, the type of all sample values in the Prometheus format.

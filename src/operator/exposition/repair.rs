@@ -3,27 +3,24 @@
 use gyre_cluster::repair::{PairState, RepairStatus};
 
 use super::MetricFamilies;
+use super::families::NO_LABELS;
 
 /// Adds the metrics of anti-entropy. `repair_age_seconds` is the time since the least recently repaired slot
 /// completed anti-entropy.
 pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_seconds: Option<u64>) {
     let totals = &status.totals;
     let outcomes = [
-        (&[("outcome", "completed")][..], totals.completed_sessions),
-        (&[("outcome", "failed")][..], totals.failed_sessions),
+        ([("outcome", "completed")], totals.completed_sessions),
+        ([("outcome", "failed")], totals.failed_sessions),
     ];
     out.counters(
         "gyre_repair_sessions_total",
         "Anti-entropy sessions initiated by this node, by outcome.",
         outcomes,
     );
-    let rows =
-        [(&[("direction", "out")][..], totals.rows_sent), (&[("direction", "in")][..], totals.rows_received)];
+    let rows = [([("direction", "out")], totals.rows_sent), ([("direction", "in")], totals.rows_received)];
     out.counters("gyre_repair_rows_total", "Rows sent and received by anti-entropy.", rows);
-    let bytes = [
-        (&[("direction", "out")][..], totals.bytes_sent),
-        (&[("direction", "in")][..], totals.bytes_received),
-    ];
+    let bytes = [([("direction", "out")], totals.bytes_sent), ([("direction", "in")], totals.bytes_received)];
     out.counters("gyre_repair_bytes_total", "Bytes sent and received by anti-entropy.", bytes);
     let ranges = totals.ranges_compared;
     out.counter("gyre_repair_compared_ranges_total", "Key ranges compared by Merkle digest.", ranges);
@@ -53,5 +50,5 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
         status.marked_slot_count as u64,
     );
     let help = "Time since the least recently repaired slot completed anti-entropy.";
-    out.gauges("gyre_repair_age_seconds", help, repair_age_seconds.map(|seconds| (&[][..], seconds)));
+    out.gauges("gyre_repair_age_seconds", help, repair_age_seconds.map(|seconds| (NO_LABELS, seconds)));
 }

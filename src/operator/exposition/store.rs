@@ -7,19 +7,7 @@ use super::MetricFamilies;
 
 /// Adds all metrics of the store.
 pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
-    let StoreStats {
-        commits,
-        rows_committed,
-        cache_hits,
-        cache_absent,
-        cache_misses,
-        cache_entries,
-        cache_bytes,
-        tree,
-        corruption,
-        disk,
-        engine,
-    } = stats;
+    let StoreStats { tree, corruption, disk, engine, .. } = stats;
     out.gauge(
         "gyre_disk_free_bytes",
         "Free space on the store's disk, minus the space that the memtables will need when they are flushed.",
@@ -37,21 +25,21 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     );
     add_merkle_trees(out, tree);
     add_corruption(out, corruption);
-    out.counter("gyre_store_commits_total", "Batches of rows committed to the store.", *commits);
-    out.counter("gyre_store_rows_committed_total", "Rows committed.", *rows_committed);
-    out.counter("gyre_row_cache_hits_total", "Reads served from the row cache.", *cache_hits);
+    out.counter("gyre_store_commits_total", "Batches of rows committed to the store.", stats.commits);
+    out.counter("gyre_store_rows_committed_total", "Rows committed.", stats.rows_committed);
+    out.counter("gyre_row_cache_hits_total", "Reads served from the row cache.", stats.cache_hits);
     out.counter(
         "gyre_row_cache_absent_total",
         "Reads that needed no disk access because a Bloom filter showed that the key does not exist.",
-        *cache_absent,
+        stats.cache_absent,
     );
     out.counter(
         "gyre_row_cache_misses_total",
         "Reads that missed the row cache and went to RocksDB.",
-        *cache_misses,
+        stats.cache_misses,
     );
-    out.gauge("gyre_row_cache_entries", "Keys in the row cache.", *cache_entries);
-    out.gauge("gyre_row_cache_bytes", "Bytes in the row cache.", *cache_bytes);
+    out.gauge("gyre_row_cache_entries", "Keys in the row cache.", stats.cache_entries);
+    out.gauge("gyre_row_cache_bytes", "Bytes in the row cache.", stats.cache_bytes);
     out.gauge(
         "gyre_rocksdb_rows",
         "Estimated number of rows, including old versions.",
@@ -64,41 +52,34 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
         engine.table_bytes,
     );
     out.gauge("gyre_rocksdb_block_cache_bytes", "Bytes in the block cache.", engine.block_cache_bytes);
-    let table_readers_bytes = engine.table_readers_bytes;
     out.gauge(
         "gyre_rocksdb_table_readers_bytes",
         "Memory used by the indexes and filters of SST files, outside the block cache.",
-        table_readers_bytes,
+        engine.table_readers_bytes,
     );
-    let levels: Vec<(String, u64)> =
-        engine.files_at_level.iter().enumerate().map(|(level, files)| (level.to_string(), *files)).collect();
-    let levels: Vec<_> = levels.iter().map(|(level, files)| ([("level", level.as_str())], *files)).collect();
     out.gauges(
         "gyre_rocksdb_files",
         "SST files, by level of the LSM tree.",
-        levels.iter().map(|(labels, files)| (&labels[..], *files)),
+        engine.files_at_level.iter().enumerate().map(|(level, files)| ([("level", level)], *files)),
     );
-    let pending_bytes = engine.compaction_pending_bytes;
     out.gauge(
         "gyre_rocksdb_compaction_pending_bytes",
         "Estimated bytes that pending compactions must rewrite.",
-        pending_bytes,
+        engine.compaction_pending_bytes,
     );
     out.gauge("gyre_rocksdb_compactions_running", "Compactions running.", engine.compactions_running);
     out.gauge("gyre_rocksdb_flushes_running", "Memtable flushes running.", engine.flushes_running);
-    let delayed_rate = engine.delayed_write_rate;
     out.gauge(
         "gyre_rocksdb_delayed_write_bytes_per_second",
         "Rate to which writes are throttled, in bytes per second; 0 if they are not throttled.",
-        delayed_rate,
+        engine.delayed_write_rate,
     );
     let is_write_stopped = u64::from(engine.is_write_stopped);
     out.gauge("gyre_rocksdb_write_stopped", "1 while writes wait for compaction.", is_write_stopped);
-    let errors = engine.background_errors;
     out.counter(
         "gyre_rocksdb_background_errors_total",
         "Errors in memtable flushes and compactions.",
-        errors,
+        engine.background_errors,
     );
 }
 
@@ -108,25 +89,22 @@ fn add_merkle_trees(out: &mut MetricFamilies, tree: &TreeStats) {
     out.gauge("gyre_merkle_keys", "Keys in the Merkle trees, including deleted keys.", tree.keys);
     out.gauge("gyre_merkle_leaves", "Leaves of the Merkle trees.", tree.leaves);
     out.gauge("gyre_merkle_bytes", "Bytes of the Merkle trees on disk, before compression.", tree.bytes);
-    let dirty_segments = tree.dirty_segments;
     out.gauge(
         "gyre_merkle_dirty_segments",
         "Segments (sixteenths of a slot) that have changed, so that their Merkle digests must be recomputed.",
-        dirty_segments,
+        tree.dirty_segments,
     );
     let stale_slots = tree.stale_slots;
     out.gauge("gyre_merkle_stale_slots", "Slots whose entire Merkle tree must be recomputed.", stale_slots);
-    let marks = tree.marks_written;
     out.counter(
         "gyre_merkle_dirty_marks_total",
         "Times that a commit marked a segment (a sixteenth of a slot) as changed.",
-        marks,
+        tree.marks_written,
     );
-    let segments = tree.segments_hashed;
     out.counter(
         "gyre_merkle_hashed_segments_total",
         "Segments (sixteenths of a slot) whose Merkle digests were recomputed.",
-        segments,
+        tree.segments_hashed,
     );
     out.counter(
         "gyre_merkle_hashed_keys_total",
@@ -136,24 +114,21 @@ fn add_merkle_trees(out: &mut MetricFamilies, tree: &TreeStats) {
 }
 
 fn add_corruption(out: &mut MetricFamilies, corruption: &CorruptionStats) {
-    let errors = corruption.errors;
     out.counter(
         "gyre_corruption_errors_total",
         "Reads and compactions that found a checksum mismatch.",
-        errors,
+        corruption.errors,
     );
-    let salvage_pending = u64::from(corruption.needs_salvage);
     out.gauge(
         "gyre_salvage_pending",
         "1 while the store is corrupted and its readable data has yet to be salvaged into a new store.",
-        salvage_pending,
+        u64::from(corruption.needs_salvage),
     );
     let salvages = corruption.salvages;
     out.counter("gyre_salvages_total", "Times that the store was salvaged after corruption.", salvages);
-    let slots = corruption.incomplete_slots;
     out.gauge(
         "gyre_incomplete_slots",
         "Slots for which this node serves no reads from its own store until anti-entropy has restored their data.",
-        slots,
+        corruption.incomplete_slots,
     );
 }

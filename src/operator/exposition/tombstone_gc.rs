@@ -3,6 +3,7 @@
 use gyre_cluster::tombstone_gc::GcStatus;
 
 use super::MetricFamilies;
+use super::families::NO_LABELS;
 
 /// Adds the metrics of tombstone GC. `watermark_age_seconds` is the age of the oldest GC watermark among this
 /// node's slots.
@@ -23,11 +24,10 @@ pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_sec
         "Rows removed by tombstone GC, including superseded rows.",
         rows,
     );
-    let pending_slots = status.slots_to_purge as u64;
     out.gauge(
         "gyre_tombstone_gc_pending_slots",
         "Slots in which tombstone GC has yet to remove the rows of deleted and expired keys.",
-        pending_slots,
+        status.slots_to_purge as u64,
     );
     let help = "Nodes that block tombstone GC because they are down, or because they hold old rows that \
                 they have yet to hand off to other nodes.";
@@ -37,6 +37,6 @@ pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_sec
     out.gauges(
         "gyre_tombstone_gc_watermark_age_seconds",
         help,
-        watermark_age_seconds.map(|seconds| (&[][..], seconds)),
+        watermark_age_seconds.map(|seconds| (NO_LABELS, seconds)),
     );
 }
