@@ -29,33 +29,24 @@ impl Config {
         flags: impl IntoIterator<Item = (String, String)>,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Config, ConfigError> {
-        let mut file = None;
-        let mut from_environment = ExplicitValues::new();
-        for (variable, value) in variables {
-            let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
-            let name = name.to_ascii_lowercase().replace('_', "-");
+        let from_environment = variables.into_iter().filter_map(|(variable, value)| {
+            let name = variable.strip_prefix(VARIABLE_PREFIX)?.to_ascii_lowercase().replace('_', "-");
+            Some((name, SettingSource::EnvironmentVariable(variable), value))
+        });
+        let from_flags =
+            flags.into_iter().map(|(name, value)| (name.clone(), SettingSource::Flag(name), value));
+        let (mut file, mut overrides) = (None, ExplicitValues::new());
+        for (name, origin, value) in from_environment.chain(from_flags) {
             if name == CONFIG_FILE_OPTION {
                 file = Some(PathBuf::from(value));
+            } else if let Some(setting) = find(&name) {
+                overrides.insert(setting.name, (origin, value));
             } else {
-                insert_explicit_value(
-                    &mut from_environment,
-                    &name,
-                    SettingSource::EnvironmentVariable(variable),
-                    value,
-                )?;
-            }
-        }
-        let mut from_flags = ExplicitValues::new();
-        for (name, value) in flags {
-            if name == CONFIG_FILE_OPTION {
-                file = Some(PathBuf::from(value));
-            } else {
-                insert_explicit_value(&mut from_flags, &name, SettingSource::Flag(name.clone()), value)?;
+                return Err(ConfigError::UnknownSetting { closest: closest_setting_name(&name), origin });
             }
         }
         let mut explicit_values = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        explicit_values.extend(from_environment);
-        explicit_values.extend(from_flags);
+        explicit_values.extend(overrides);
 
         let mut config = Config { file, ..Config::default() };
         config.set_memory(memory::default_bytes_per_node(1));
@@ -93,19 +84,6 @@ pub(super) fn apply(
         value: if setting.is_secret() { "<hidden>".into() } else { value.into() },
         expected: setting.expected,
     })
-}
-
-fn insert_explicit_value(
-    explicit_values: &mut ExplicitValues,
-    name: &str,
-    origin: SettingSource,
-    value: String,
-) -> Result<(), ConfigError> {
-    let Some(setting) = find(name) else {
-        return Err(ConfigError::UnknownSetting { closest: closest_setting_name(name), origin });
-    };
-    explicit_values.insert(setting.name, (origin, value));
-    Ok(())
 }
 
 /// The setting name most similar to `name`, if any is close enough.

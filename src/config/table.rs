@@ -1,6 +1,6 @@
 //! The settings table, which defines all flags, environment variables, TOML keys and CONFIG parameters.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use gyre_cluster::evict::EvictionPolicy;
 use gyre_cluster::gossip::{INTERVAL_MS_MAX, INTERVAL_MS_MIN};
@@ -48,9 +48,8 @@ macro_rules! plain {
 
 /// All settings, in the order of the help text.
 pub static SETTINGS: &[Setting] = &[
-    setting!("dir" "DIR" "a directory" Startup, "Data directory; created if missing",
-        |config| config.dir.display().to_string(),
-        |config, text| { config.dir = not_empty(text)?.into(); Some(()) }),
+    plain!("dir" "DIR" "a directory" Startup, "Data directory; created if missing",
+        dir, show_path, |text: &str| parse(text).filter(|_| !text.is_empty())),
     plain!("bind" "ADDR …" "one or more IP addresses, *, ::* or localhost; prefix an address with - if it is optional"
         Startup, "Addresses to listen on for clients; without requirepass, only loopback clients are served (see protected-mode)",
         bind, show, Addresses::parse),
@@ -62,43 +61,36 @@ pub static SETTINGS: &[Setting] = &[
     |config, text| { let port = text.parse().ok()?; set_client_port(config, |config| config.tls_port = port); Some(()) }),
     plain!("peer-port" "PORT" "a port, 1 to 65535" Startup, "Port for connections from other nodes",
         peer_port, show, port),
-    setting!("peer-bind" "ADDR …" "a list of addresses in the format of bind" Startup,
+    plain!("peer-bind" "ADDR …" "a list of addresses in the format of bind" Startup,
         "Addresses to listen on for other nodes; defaults to the addresses in bind if cluster-secret is set, \
          and to loopback otherwise",
-        |config| show_optional(&config.peer_bind),
-        |config, text| { config.peer_bind = parse_optional(text, Addresses::parse)?; Some(()) }),
+        peer_bind, show_optional, |text| parse_optional(text, Addresses::parse)),
     plain!("seeds" "HOST:PORT,…" "a list of host:port, separated by commas" Startup,
         "Addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster",
         seeds, show_seeds, seeds),
     plain!("replication-factor" "N" "a number from 1 to 7" Startup,
         "Number of replicas of each key when a new cluster is bootstrapped; change it later with gyre topology set",
         replication_factor, show, |text| integer_in_range(text, 1, gyre_cluster::level::REPLICAS_MAX)),
-    setting!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" Startup,
+    plain!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" Startup,
         "Node ID; if unset, a random one is generated at the first start",
-        |config| show_optional(&config.node_id),
-        |config, text| { config.node_id = parse_optional(text, |text| text.parse().ok())?; Some(()) }),
+        node_id, show_optional, |text| parse_optional(text, parse)),
     plain!("rack" "NAME" "a name without spaces, 64 bytes at most" Startup,
         "This node's failure domain; the replicas of a key are placed in different racks", rack, show, rack_or_cluster_name),
-    setting!("announce-host" "HOST" "a host name or an IP address" Startup,
+    plain!("announce-host" "HOST" "a host name or an IP address" Startup,
         "Host that clients are told to connect to; defaults to an address from bind",
-        |config| show_optional(&config.announce_host),
-        |config, text| { config.announce_host = parse_optional(text, host)?; Some(()) }),
-    setting!("announce-port" "PORT" "a port, 1 to 65535" Startup,
+        announce_host, show_optional, |text| parse_optional(text, host)),
+    plain!("announce-port" "PORT" "a port, 1 to 65535" Startup,
         "Port that clients are told to connect to, if it differs from the client port (as behind NAT)",
-        |config| show_optional(&config.announce_port),
-        |config, text| { config.announce_port = parse_optional(text, port)?; Some(()) }),
-    setting!("announce-tls-port" "PORT" "a port, 1 to 65535" Startup,
+        announce_port, show_optional, |text| parse_optional(text, port)),
+    plain!("announce-tls-port" "PORT" "a port, 1 to 65535" Startup,
         "TLS port that clients are told to connect to, if it differs from tls-port",
-        |config| show_optional(&config.announce_tls_port),
-        |config, text| { config.announce_tls_port = parse_optional(text, port)?; Some(()) }),
-    setting!("announce-peer-host" "HOST" "a host name or an IP address" Startup,
+        announce_tls_port, show_optional, |text| parse_optional(text, port)),
+    plain!("announce-peer-host" "HOST" "a host name or an IP address" Startup,
         "Host that other nodes are told to connect to; defaults to an address from peer-bind or bind",
-        |config| show_optional(&config.announce_peer_host),
-        |config, text| { config.announce_peer_host = parse_optional(text, host)?; Some(()) }),
-    setting!("announce-peer-port" "PORT" "a port, 1 to 65535" Startup,
+        announce_peer_host, show_optional, |text| parse_optional(text, host)),
+    plain!("announce-peer-port" "PORT" "a port, 1 to 65535" Startup,
         "Port that other nodes are told to connect to, if it differs from peer-port",
-        |config| show_optional(&config.announce_peer_port),
-        |config, text| { config.announce_peer_port = parse_optional(text, port)?; Some(()) }),
+        announce_peer_port, show_optional, |text| parse_optional(text, port)),
     plain!("cluster-name" "NAME" "a name without spaces, 1 to 64 bytes" Startup,
         "Cluster name; nodes with different names never join the same cluster", cluster_name, show,
         |text| rack_or_cluster_name(text).filter(|name| !name.is_empty())),
@@ -112,11 +104,11 @@ pub static SETTINGS: &[Setting] = &[
     plain!("protected-mode" "yes|no" "'yes' or 'no'" Node, "Accept only loopback clients while requirepass is not set",
         protected_mode, show_yes_no, yes_no),
     plain!("tls-cert-file" "FILE" "a file" Node, "This node's certificate, followed by any intermediate certificates (PEM)",
-        tls_cert_file, show_path, path),
+        tls_cert_file, show_path, parse),
     plain!("tls-key-file" "FILE" "a file" Node,
-        "Private key of the certificate in tls-cert-file (PEM, unencrypted)", tls_key_file, show_path, path),
+        "Private key of the certificate in tls-cert-file (PEM, unencrypted)", tls_key_file, show_path, parse),
     plain!("tls-ca-cert-file" "FILE" "a file" Node, "One or more trusted CA certificates (PEM)",
-        tls_ca_cert_file, show_path, path),
+        tls_ca_cert_file, show_path, parse),
     plain!("tls-auth-clients" "yes|no|optional" "one of the following: 'yes', 'no', 'optional'" Node,
         "Whether TLS clients must present a certificate", tls_auth_clients,
         show, parse),
@@ -125,7 +117,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("tls-cluster-ca-cert-file" "FILE" "a file" Startup,
         "Certificate of a separate CA that signs only node certificates (PEM). If it is set, nodes verify \
          each other with this CA instead of tls-ca-cert-file, and need no cluster-secret",
-        tls_cluster_ca_cert_file, show_path, path),
+        tls_cluster_ca_cert_file, show_path, parse),
     plain!("maxclients" "N" "between 1 and 1000000 inclusive" Node, "Maximum number of client connections", maxclients, show,
         |text| integer_in_range(text, 1, 1_000_000)),
     plain!("workers" "N" "a number from 0 (automatic) to 1024" Startup,
@@ -316,10 +308,6 @@ fn show_path(path: &Path) -> String {
     path.display().to_string()
 }
 
-fn path(text: &str) -> Option<PathBuf> {
-    Some(text.into())
-}
-
 fn show_seeds(seeds: &[Endpoint]) -> String {
     seeds.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",")
 }
@@ -367,10 +355,6 @@ fn size_at_least(text: &str, min: usize) -> Option<usize> {
 
 fn port(text: &str) -> Option<u16> {
     integer_in_range(text, 1, u16::MAX)
-}
-
-fn not_empty(text: &str) -> Option<&str> {
-    (!text.is_empty()).then_some(text)
 }
 
 fn secret(text: &str) -> Option<SecretString> {
