@@ -102,32 +102,22 @@ pub fn check(node: &Node) -> Health {
 }
 
 fn evaluate(inputs: HealthInputs) -> Health {
-    let HealthInputs {
-        bootstrap_wait_reason,
-        store_failure,
-        is_clock_trusted,
-        is_loading_users,
-        has_left,
-        coverage,
-        down_members,
-        disk_full_members,
-        members_with_incomplete_slots,
-    } = inputs;
+    let coverage = inputs.coverage;
     let slot_count = coverage.assigned_slots;
     let affected_nodes: String = [
-        ("down", &down_members),
-        ("disk full", &disk_full_members),
-        ("still restoring data, so some reads may fail", &members_with_incomplete_slots),
+        ("down", &inputs.down_members),
+        ("disk full", &inputs.disk_full_members),
+        ("still restoring data, so some reads may fail", &inputs.members_with_incomplete_slots),
     ]
     .into_iter()
     .filter(|(_, members)| !members.is_empty())
     .map(|(label, members)| format!("; {label}: {}", members.join(", ")))
     .collect();
-    let (state, reason) = if let Some(store_failure) = store_failure {
+    let (state, reason) = if let Some(store_failure) = inputs.store_failure {
         (HealthState::Failed, format!("the store has failed and rejects writes: {store_failure}"))
-    } else if let Some(bootstrap_wait_reason) = bootstrap_wait_reason {
+    } else if let Some(bootstrap_wait_reason) = inputs.bootstrap_wait_reason {
         (HealthState::Bootstrapping, format!("the cluster is still bootstrapping: {bootstrap_wait_reason}"))
-    } else if has_left {
+    } else if inputs.has_left {
         (
             HealthState::Unavailable,
             "this node has been decommissioned or removed, and is shutting down".into(),
@@ -138,9 +128,9 @@ fn evaluate(inputs: HealthInputs) -> Health {
             HealthState::Unavailable,
             format!("{slots_without_quorum} of {slot_count} slots have no quorum{affected_nodes}"),
         )
-    } else if !is_clock_trusted {
+    } else if !inputs.is_clock_trusted {
         (HealthState::Starting, "this node is still comparing its clock with its peers' clocks".into())
-    } else if is_loading_users {
+    } else if inputs.is_loading_users {
         (HealthState::Starting, "this node is loading the ACL users from the other nodes".into())
     } else {
         (HealthState::Ok, format!("all slots have a quorum{affected_nodes}"))
@@ -152,10 +142,10 @@ fn evaluate(inputs: HealthInputs) -> Health {
         Some(format!(
             "{slots_without_redundancy} of {slot_count} slots need all of their live replicas for a quorum{affected_nodes}"
         ))
-    } else if !members_with_incomplete_slots.is_empty() {
+    } else if !inputs.members_with_incomplete_slots.is_empty() {
         Some(format!(
             "these nodes may lack data until anti-entropy completes: {}",
-            members_with_incomplete_slots.join(", ")
+            inputs.members_with_incomplete_slots.join(", ")
         ))
     } else {
         None

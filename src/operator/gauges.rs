@@ -64,11 +64,7 @@ fn collect_snapshot(node: &Node, shared: &SharedState) -> MetricsSnapshot {
         },
         store: node.store.stats(),
         hint_counts: node.store.hint_counts(),
-        repair_age_seconds: repair::oldest_unrepaired_seconds(
-            &control.repair,
-            node.now().wall,
-            node.started_at,
-        ),
+        repair_age_seconds: repair::repair_age_seconds(node),
         gc_watermark_age_seconds: tombstone_gc::gc_watermark_age_seconds(node),
         peer_metrics: peers.collect(),
         control,

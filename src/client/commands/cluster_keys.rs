@@ -5,6 +5,7 @@ use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{OwnedArgs, Reply, parse_i64};
 use gyre_storage::{SLOTS, Slot, SlotRange, SlotSet};
 
+use super::scan::next_position;
 use crate::client::state::CommandContext;
 
 /// The number of keys to request per page.
@@ -28,31 +29,15 @@ pub async fn get_keys_in_slot(cx: &CommandContext, args: &OwnedArgs) -> CommandR
     let (Some(slot), Ok(count)) = (to_slot(number), usize::try_from(count)) else {
         return Err(CommandError::text("ERR Invalid slot or number of keys"));
     };
-    let mut keys = Vec::new();
-    for_each_page(cx, slot, |page| {
+    let (start, end) = prefix_range(slot);
+    let (mut keys, mut next_start) = (Vec::new(), Some(start));
+    while let Some(start) = next_start {
+        let page = cx.scan(cx.db(), start, end, PAGE_KEYS).await?;
         let remaining_count = count - keys.len();
-        keys.extend(page.into_iter().take(remaining_count).map(Reply::Bulk));
-        keys.len() < count
-    })
-    .await?;
-    Ok(Reply::Array(keys))
-}
-
-/// Passes the keys of `slot` to `consume`, page by page, until `consume` returns `false` or no keys are left.
-async fn for_each_page(
-    cx: &CommandContext,
-    slot: Slot,
-    mut consume: impl FnMut(Vec<Vec<u8>>) -> bool,
-) -> Result<(), CommandError> {
-    let (mut from, end) = prefix_range(slot);
-    loop {
-        let page = cx.scan(cx.db(), from, end, PAGE_KEYS).await?;
-        let should_continue = consume(page.keys.into_iter().map(|key| key.name).collect());
-        match page.next {
-            Some(next) if should_continue && next > from && next < end => from = next,
-            _ => return Ok(()),
-        }
+        next_start = next_position(&page, start, end).filter(|_| page.keys.len() < remaining_count);
+        keys.extend(page.keys.into_iter().take(remaining_count).map(|key| Reply::Bulk(key.name)));
     }
+    Ok(Reply::Array(keys))
 }
 
 fn to_slot(number: i64) -> Option<Slot> {

@@ -4,6 +4,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::ReplicaState;
 use gyre_cluster::topology::Topology;
 use gyre_commands::CommandResult;
+use gyre_commands::args::number;
 use gyre_commands::value::value_bytes;
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, UnixMillis};
@@ -30,7 +31,7 @@ pub async fn replicas(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     ]))
 }
 
-fn node_fields(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'static str, Reply); 3] {
+pub fn node_fields(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'static str, Reply); 3] {
     let member = topology.and_then(|topology| topology.members.get(&id));
     let address = member.map(|member| member.client_addr.to_string()).unwrap_or_default();
     [("id", Reply::text(id.to_string())), ("address", Reply::text(address)), ("up", Reply::Boolean(is_up))]
@@ -53,7 +54,7 @@ fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply)
             Reply::text(format!("{:?}", record.newest_version())),
             Reply::text(format!("{:016x}", record.digest())),
             if record.is_live(now) { Reply::count(value_bytes(record, now)) } else { NULL },
-            record.expiry(now).map_or(NULL, |at| Reply::Integer(i64::try_from(at.0).unwrap_or(i64::MAX))),
+            record.expiry(now).map_or(NULL, |at| number(at.0)),
             Reply::count(record.counters().count()),
             Reply::count(record.siblings(now).len()),
         ],

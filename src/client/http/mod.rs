@@ -121,13 +121,13 @@ impl HttpSession {
 
     async fn route(&self, request: Request<Incoming>) -> Result<HttpResponse, Problem> {
         let path = request.uri().path();
+        let require_read = || require_method(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD");
         if let Some(file) = page::static_file(path) {
-            return require_method(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")
-                .map(|()| file);
+            return require_read().map(|()| file);
         }
         match path.strip_prefix("/kv") {
             Some("") => {
-                require_method(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")?;
+                require_read()?;
                 keys::list_keys(&self.authenticate(&request)?, &request).await
             }
             Some(key) if key.starts_with('/') => {
@@ -143,7 +143,7 @@ impl HttpSession {
                         "unknown path; try /, /kv/{key}, /healthz, /metrics or /openapi.json",
                     ));
                 }
-                require_method(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")?;
+                require_read()?;
                 Ok(match path {
                     "/healthz" => healthz(&health::check(self.worker.node())),
                     "/openapi.json" => ok_response("application/json", OPENAPI),

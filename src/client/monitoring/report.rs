@@ -88,11 +88,7 @@ impl NodeReport {
             data_bytes: store_stats.engine.table_bytes + store_stats.engine.memtable_bytes,
             disk_free_bytes: store_stats.disk.free_bytes,
             hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
-            repair_age_seconds: repair::oldest_unrepaired_seconds(
-                &node.control_status.load().repair,
-                now,
-                node.started_at,
-            ),
+            repair_age_seconds: repair::repair_age_seconds(node),
         };
         let warnings = status::warnings(node);
         NodeReport {

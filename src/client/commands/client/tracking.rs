@@ -106,8 +106,7 @@ struct TrackingOptions {
 }
 
 impl TrackingOptions {
-    fn parse<'a>(args: impl Iterator<Item = &'a [u8]>) -> Result<TrackingOptions, CommandError> {
-        let mut args = args;
+    fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Result<TrackingOptions, CommandError> {
         let mut options = TrackingOptions {
             is_on: parse_switch(args.next().unwrap_or_default(), "on", "off")?,
             mode: TrackingMode::All,
@@ -117,13 +116,10 @@ impl TrackingOptions {
             redirect: None,
         };
         while let Some(arg) = args.next() {
-            let mode = match () {
-                () if is_keyword(arg, "OPTIN") => TrackingMode::OptIn,
-                () if is_keyword(arg, "OPTOUT") => TrackingMode::OptOut,
-                () if is_keyword(arg, "NOLOOP") => {
-                    options.no_loop = true;
-                    continue;
-                }
+            match () {
+                () if is_keyword(arg, "OPTIN") => options.set_mode(TrackingMode::OptIn)?,
+                () if is_keyword(arg, "OPTOUT") => options.set_mode(TrackingMode::OptOut)?,
+                () if is_keyword(arg, "NOLOOP") => options.no_loop = true,
                 () if is_keyword(arg, "REDIRECT") => {
                     let id = parse_i64(args.next().ok_or(CommandError::SYNTAX)?);
                     let id = id.ok_or(CommandError::NOT_AN_INTEGER)?;
@@ -134,24 +130,20 @@ impl TrackingOptions {
                     {
                         return Err(MULTIPLE_REDIRECTS);
                     }
-                    continue;
                 }
-                () if is_keyword(arg, "BCAST") => {
-                    options.is_broadcast = true;
-                    continue;
-                }
+                () if is_keyword(arg, "BCAST") => options.is_broadcast = true,
                 () if is_keyword(arg, "PREFIX") => {
                     options.prefixes.push(args.next().ok_or(CommandError::SYNTAX)?.to_vec());
-                    continue;
                 }
                 () => return Err(CommandError::SYNTAX),
-            };
-            if ![TrackingMode::All, mode].contains(&options.mode) {
-                return Err(BOTH_OPTIN_AND_OPTOUT);
             }
-            options.mode = mode;
         }
         Ok(options)
+    }
+
+    fn set_mode(&mut self, mode: TrackingMode) -> Result<(), CommandError> {
+        let previous_mode = std::mem::replace(&mut self.mode, mode);
+        if [TrackingMode::All, mode].contains(&previous_mode) { Ok(()) } else { Err(BOTH_OPTIN_AND_OPTOUT) }
     }
 
     /// Validates the new prefixes, and merges them with the prefixes in `previous_tracking`, the client's

@@ -18,6 +18,7 @@ use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
 use gyre_storage::{SLOTS, SlotRange, SlotSet};
 
+use super::replicas::node_fields;
 use crate::worker::node::Node;
 
 pub use topology::topology;
@@ -62,15 +63,7 @@ fn key_placement(
     is_up: impl Fn(NodeId) -> bool,
 ) -> Reply {
     let slot = slot_of(key);
-    let describe_replica = |id: &NodeId| {
-        let member = topology.and_then(|topology| topology.members.get(id));
-        let address = member.map(|member| member.client_addr.to_string()).unwrap_or_default();
-        Reply::map([
-            ("id", Reply::text(id.to_string())),
-            ("address", Reply::text(address)),
-            ("up", Reply::Boolean(is_up(*id))),
-        ])
-    };
+    let describe_replica = |id: &NodeId| Reply::map(node_fields(*id, topology, is_up(*id)));
     Reply::map([
         ("key", Reply::bulk(key)),
         ("slot", Reply::Integer(slot.into())),

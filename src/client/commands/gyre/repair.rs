@@ -21,10 +21,7 @@ pub fn reply(node: &Node) -> Reply {
         ("node", Reply::text(node.id.to_string())),
         ("interval-seconds", number(config.repair_interval_seconds)),
         ("rate", number(u64::from(config.repair_rate))),
-        (
-            "oldest-unrepaired-seconds",
-            oldest_unrepaired_seconds(status, now, node.started_at).map_or(Reply::Null, number),
-        ),
+        ("oldest-unrepaired-seconds", repair_age_seconds(node).map_or(Reply::Null, number)),
         (
             "oldest-unrepaired-slot",
             least_recently_verified.map_or(Reply::Null, |(_, slot)| number(u64::from(slot))),
@@ -52,6 +49,11 @@ pub fn reply(node: &Node) -> Reply {
     ])
 }
 
+/// [`oldest_unrepaired_seconds`] of `node`, at the current time.
+pub fn repair_age_seconds(node: &Node) -> Option<u64> {
+    oldest_unrepaired_seconds(&node.control_status.load().repair, node.now().wall, node.started_at)
+}
+
 /// Seconds since the least recently verified slot was compared with a peer, or the node's uptime if that slot
 /// has never been compared. `None` if this node shares no slot with a peer.
 pub fn oldest_unrepaired_seconds(
@@ -75,12 +77,9 @@ fn describe_pair(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
     let member = (**topology).as_ref().and_then(|topology| topology.members.get(&pair.peer));
     let address = member.map_or(Reply::Null, |member| Reply::text(member.client_addr.to_string()));
     let (state, slots_done, slots_total, transferred, running_ms) = match pair.state {
-        PairState::Running {
-            completed_slots: slots_done,
-            total_slots: slots_total,
-            stats: transferred,
-            elapsed_ms: running_ms,
-        } => ("running", slots_done, slots_total, transferred, running_ms),
+        PairState::Running { completed_slots, total_slots, stats, elapsed_ms } => {
+            ("running", completed_slots, total_slots, stats, elapsed_ms)
+        }
         PairState::Waiting => ("waiting", 0, pair.requested_slot_count, TransferStats::default(), 0),
         PairState::PeerDown => ("down", 0, pair.requested_slot_count, TransferStats::default(), 0),
         PairState::Idle => ("idle", 0, 0, TransferStats::default(), 0),

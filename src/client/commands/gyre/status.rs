@@ -35,12 +35,7 @@ pub fn status(node: &Node) -> Reply {
     fields.push(("incarnation", number(node.incarnation())));
     fields.push(("clients", Reply::count(node.client_count.load(Ordering::Relaxed))));
     fields.extend(clock_fields(node));
-    let oldest_unrepaired_seconds = repair::oldest_unrepaired_seconds(
-        &node.control_status.load().repair,
-        node.now().wall,
-        node.started_at,
-    );
-    fields.push(("oldest-unrepaired-seconds", oldest_unrepaired_seconds.map_or(Reply::Null, number)));
+    fields.push(("oldest-unrepaired-seconds", repair::repair_age_seconds(node).map_or(Reply::Null, number)));
     fields.extend(tombstone_gc::status_fields(node));
     if let Some(topology) = (**topology).as_ref() {
         fields.extend(cluster_fields(topology));

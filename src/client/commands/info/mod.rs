@@ -9,6 +9,7 @@ pub mod text;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use gyre_cluster::coordinator::Statistics;
 use gyre_cluster::pubsub::ByKind;
 use gyre_cluster::topology::MemberState;
 use gyre_commands::CommandResult;
@@ -144,27 +145,12 @@ fn gyre(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
 /// counters, which start at zero when the node starts. Each field is the sum over all workers.
 fn coordinator_counters(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
     let statistics = cx.node.coordinator_statistics();
-    text.field(
-        "digest_mismatches",
-        statistics.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>(),
-    );
-    let repairs = statistics
-        .iter()
-        .map(|coordinator| coordinator.repairs_blocking + coordinator.repairs_background)
-        .sum::<u64>();
-    text.field("read_repairs", repairs);
-    text.field(
-        "speculative_retries",
-        statistics.iter().map(|coordinator| coordinator.speculative_retries).sum::<u64>(),
-    );
-    text.field(
-        "rmws_forwarded",
-        statistics.iter().map(|coordinator| coordinator.forwarded_rmws).sum::<u64>(),
-    );
-    text.field(
-        "replica_requests_served",
-        statistics.iter().map(|coordinator| coordinator.served_requests).sum::<u64>(),
-    );
+    let sum = |counter: fn(&Statistics) -> u64| statistics.iter().map(counter).sum::<u64>();
+    text.field("digest_mismatches", sum(|worker| worker.digest_mismatches));
+    text.field("read_repairs", sum(|worker| worker.repairs_blocking + worker.repairs_background));
+    text.field("speculative_retries", sum(|worker| worker.speculative_retries));
+    text.field("rmws_forwarded", sum(|worker| worker.forwarded_rmws));
+    text.field("replica_requests_served", sum(|worker| worker.served_requests));
 }
 
 fn clients(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
