@@ -113,11 +113,10 @@ fn accept_clients(
             }
         }
     };
-    thread::Builder::new().name("gyre-accept".into()).spawn(move || {
+    spawn("gyre-accept", move || {
         wait_until_ready(&node);
         accept_loop(&node, &listener, dispatch)
-    })?;
-    Ok(())
+    })
 }
 
 /// Like [`accept_clients`], but for HTTP connections, which are accepted even before the node is ready.
@@ -143,10 +142,7 @@ fn accept_http(
             hand_off_after_tls(handshaker.as_ref(), stream, hand_off);
         }
     };
-    thread::Builder::new()
-        .name("gyre-accept-http".into())
-        .spawn(move || accept_loop(&node, &listener, dispatch))?;
-    Ok(())
+    spawn("gyre-accept-http", move || accept_loop(&node, &listener, dispatch))
 }
 
 /// Starts a thread that accepts peer connections and hands them to worker 0, the control plane's worker.
@@ -169,10 +165,12 @@ fn accept_peers(
             hand_off_after_tls(handshaker.as_ref(), stream, hand_off);
         }
     };
-    thread::Builder::new()
-        .name("gyre-accept-peer".into())
-        .spawn(move || accept_loop(&node, &listener, dispatch))?;
-    Ok(())
+    spawn("gyre-accept-peer", move || accept_loop(&node, &listener, dispatch))
+}
+
+/// Starts a detached thread.
+fn spawn(name: &str, body: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    thread::Builder::new().name(name.into()).spawn(body).map(drop)
 }
 
 /// Passes `stream` to `hand_off`, after a TLS handshake if `handshaker` is set.

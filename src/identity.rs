@@ -172,9 +172,7 @@ pub fn has_data_from_previous_cluster(store: &Store) -> Result<bool, StorageErro
 /// The slots whose replicas are `node` and at least one other node.
 pub(crate) fn shared_slots(ring: &Ring, node: NodeId) -> SlotSet {
     let is_shared = |slot: &u16| ring.is_replica(node, *slot) && ring.replicas(*slot).len() > 1;
-    let mut shared_slots = SlotSet::default();
-    (0..SLOTS).filter(is_shared).for_each(|slot| shared_slots.insert(slot));
-    shared_slots
+    (0..SLOTS).filter(is_shared).collect()
 }
 
 fn load_or_create_node_id(store: &Store, configured_id: Option<NodeId>) -> Result<NodeId, NodeError> {
