@@ -9,7 +9,7 @@ use gyre_storage::Element;
 
 use crate::args::{is_keyword, parse_at_least, parse_double, parse_i64};
 use crate::collection::NameArgs;
-use crate::error::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult, text_error};
 use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
 use crate::key_view::KeyView;
 use crate::multi_key::destination_and_one_source;
@@ -345,7 +345,7 @@ impl Search {
     }
 
     fn run(&self, key: &KeyView) -> Result<MultiKeyResult, CommandError> {
-        let reject = |text: String| Err(CommandError::Text(text.into()));
+        let reject = |text: String| Err(text_error(text));
         let command_description = match self.stored_scores {
             _ if !self.is_geosearch => "STORE option in GEORADIUS",
             None => "GEOSEARCH",
@@ -440,7 +440,7 @@ fn position(key: &KeyView, name: &[u8]) -> Option<Point> {
 fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
     let (longitude, latitude) = (parse_double(longitude)?, parse_double(latitude)?);
     Point::new(longitude, latitude).ok_or_else(|| {
-        CommandError::Text(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
+        text_error(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"))
     })
 }
 

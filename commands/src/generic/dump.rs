@@ -7,7 +7,7 @@ use gyre_storage::{UnixMillis, ValueView};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::dump::{check_restorable, from_rdb, to_rdb};
-use crate::error::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 use crate::operation::{Rmw, RmwReply, SetCondition};
@@ -154,12 +154,9 @@ fn parse(
     let base_ms = if options.is_ttl_absolute { 0 } else { cx.now().0 };
     let expiry = (ttl > 0).then(|| UnixMillis(base_ms.saturating_add(ttl)));
     match gyre_rdb::restore(args.get(3), decoded_bytes_max(cx, args.get(3))) {
-        Err(Error::TooLarge { bytes_max }) => Err(CommandError::Text(
-            format!(
-                "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
-            )
-            .into(),
-        )),
+        Err(Error::TooLarge { bytes_max }) => Err(text_error(format!(
+            "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
+        ))),
         Ok(value) if !value.is_empty_collection() => Ok((expiry, value)),
         Err(Error::Checksum) => Err(BAD_CHECKSUM),
         _ => Err(BAD_DATA),

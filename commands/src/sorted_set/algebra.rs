@@ -8,7 +8,7 @@ use super::range::{RangeForm, select_range};
 use super::{KIND, NameAndScore, members_reply, name_and_score};
 use crate::algebra::{SourceKey, diff, intersect, parse_limit};
 use crate::args::{is_keyword, parse_double, parse_i64};
-use crate::error::CommandError;
+use crate::error::{CommandError, text_error};
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::destination_and_one_source;
@@ -94,9 +94,7 @@ fn key_positions(
     let first_source_index = destination.map_or(1, |at| at + 2);
     let numkeys = parse_i64(args.get(first_source_index - 1).ok_or(CommandError::SYNTAX)?)?;
     if numkeys < 1 {
-        return Err(CommandError::Text(
-            format!("ERR at least 1 input key is needed for '{command_name}' command").into(),
-        ));
+        return Err(text_error(format!("ERR at least 1 input key is needed for '{command_name}' command")));
     }
     let end = usize::try_from(numkeys).ok().and_then(|numkeys| first_source_index.checked_add(numkeys));
     let end = end.filter(|end| *end <= args.len()).ok_or(CommandError::SYNTAX)?;

@@ -7,7 +7,7 @@ use super::display_name;
 use super::id::Id;
 use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use crate::args::{is_keyword, parse_i64};
-use crate::error::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
 use crate::limits::check_group_or_consumer_name;
 use crate::spec::key_spec::keys;
@@ -187,12 +187,6 @@ fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CommandEr
 }
 
 pub(super) fn no_group_error(key_name: &[u8], group: &[u8]) -> CommandError {
-    CommandError::Text(
-        format!(
-            "NOGROUP No such consumer group '{}' for key name '{}'",
-            display_name(group),
-            display_name(key_name)
-        )
-        .into(),
-    )
+    let (key_name, group) = (display_name(key_name), display_name(group));
+    text_error(format!("NOGROUP No such consumer group '{group}' for key name '{key_name}'"))
 }

@@ -8,11 +8,10 @@ use gyre_storage::ElementKind;
 use super::entry::{first_id, to_reply};
 use super::group::no_group_error;
 use super::id::Id;
-use super::pending::integer_reply;
 use super::pending_list::PendingEntry;
 use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use super::{NO_SUCH_KEY, trim};
-use crate::args::{is_keyword, parse_i64};
+use crate::args::{is_keyword, number, parse_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::spec::key_spec::keys;
@@ -105,10 +104,8 @@ impl StreamStats {
             Some(entries_read) if !self.has_deletions_from(group.last_delivered_id) => Some(entries_read),
             _ => self.added_up_to(group.last_delivered_id),
         };
-        let lag = entries_read.map(|entries_read| {
-            i64::from_ne_bytes(self.header.entries_added.wrapping_sub(entries_read).to_ne_bytes())
-        });
-        lag.map_or(Reply::Null, Reply::Integer)
+        let lag = entries_read.map(|entries_read| self.header.entries_added.wrapping_sub(entries_read));
+        lag.map_or(Reply::Null, |lag| Reply::Integer(lag.cast_signed()))
     }
 }
 
@@ -145,7 +142,7 @@ fn stream(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         ("radix-tree-nodes", Reply::count(block_count + 1)),
         ("last-generated-id", id_reply(stats.header.last_id)),
         ("max-deleted-entry-id", id_reply(stats.header.max_deleted_id)),
-        ("entries-added", integer_reply(stats.header.entries_added)),
+        ("entries-added", number(stats.header.entries_added)),
         ("recorded-first-entry-id", id_reply(stats.first_id)),
     ];
     if let Some(count) = full_entries_max {
@@ -176,8 +173,8 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
         Reply::Array(vec![
             id_reply(pending.id),
             consumer,
-            integer_reply(pending.delivered_ms),
-            integer_reply(pending.delivery_count),
+            number(pending.delivered_ms),
+            number(pending.delivery_count),
         ])
     });
     let consumers = group.consumers(key).into_iter().map(|consumer| {
@@ -185,14 +182,14 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
         let consumer_entries = consumer_pending.iter().take(count).map(|pending| {
             Reply::Array(vec![
                 id_reply(pending.id),
-                integer_reply(pending.delivered_ms),
-                integer_reply(pending.delivery_count),
+                number(pending.delivered_ms),
+                number(pending.delivery_count),
             ])
         });
         Reply::map([
             ("name", Reply::bulk(consumer.name.as_slice())),
-            ("seen-time", integer_reply(consumer.seen_ms)),
-            ("active-time", consumer.active_ms.map_or(Reply::Integer(-1), integer_reply)),
+            ("seen-time", number(consumer.seen_ms)),
+            ("active-time", consumer.active_ms.map_or(Reply::Integer(-1), number)),
             ("pel-count", Reply::count(consumer_pending.len())),
             ("pending", Reply::Array(consumer_entries.collect())),
         ])
@@ -200,7 +197,7 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
     Reply::map([
         ("name", Reply::bulk(group.name.as_slice())),
         ("last-delivered-id", id_reply(group.last_delivered_id)),
-        ("entries-read", group.entries_read.map_or(Reply::Null, integer_reply)),
+        ("entries-read", group.entries_read.map_or(Reply::Null, number)),
         ("lag", stats.lag(group)),
         ("pel-count", Reply::count(pending.len())),
         ("pending", Reply::Array(group_entries.collect())),
@@ -227,7 +224,7 @@ fn groups(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
             ("consumers", Reply::count(group.consumers(key).len())),
             ("pending", Reply::count(group.all_pending(key, Id::ZERO).count())),
             ("last-delivered-id", id_reply(group.last_delivered_id)),
-            ("entries-read", group.entries_read.map_or(Reply::Null, integer_reply)),
+            ("entries-read", group.entries_read.map_or(Reply::Null, number)),
             ("lag", stats.lag(&group)),
         ])
     });
@@ -247,8 +244,8 @@ fn consumers(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         Reply::map([
             ("name", Reply::bulk(name.as_slice())),
             ("pending", Reply::count(by_consumer.get(&name[..]).map_or(0, Vec::len))),
-            ("idle", integer_reply(now.saturating_sub(seen_ms))),
-            ("inactive", active_ms.map_or(Reply::Integer(-1), |ms| integer_reply(now.saturating_sub(ms)))),
+            ("idle", number(now.saturating_sub(seen_ms))),
+            ("inactive", active_ms.map_or(Reply::Integer(-1), |ms| number(now.saturating_sub(ms)))),
         ])
     });
     Ok(Reply::Array(consumers.collect()))

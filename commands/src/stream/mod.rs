@@ -32,7 +32,7 @@ mod trim;
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 
-use crate::args::parse_i64;
+use crate::args::{parse_i64, printable_prefix};
 use crate::collection::CollectionCommand;
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
@@ -312,7 +312,7 @@ const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
 
 /// Formats a name for an error message. As in Redis, the name is truncated at its first zero byte.
 fn display_name(name: &[u8]) -> String {
-    String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+    printable_prefix(name, usize::MAX)
 }
 
 /// An internal command that counts the consumers in all groups of a stream. The count shows whether

@@ -11,8 +11,8 @@ use super::entry::{element_id, fields_and_values, to_reply};
 use super::id::Id;
 use super::pending_list::PendingEntry;
 use super::state::{Consumer, Group, KIND};
-use crate::args::{is_keyword, parse_i64};
-use crate::error::{CommandError, CommandResult};
+use crate::args::{is_keyword, number, parse_i64};
+use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
 use crate::limits::{
     check_group_or_consumer_name, check_pending_name_bytes, check_repetitions, pending_entries_max,
@@ -63,14 +63,8 @@ fn xack(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CommandError> {
     key.check_kind(KIND)?;
     Group::find(key, group).ok_or_else(|| {
-        CommandError::Text(
-            format!(
-                "NOGROUP No such key '{}' or consumer group '{}'",
-                display_name(key_name),
-                display_name(group)
-            )
-            .into(),
-        )
+        let (key_name, group) = (display_name(key_name), display_name(group));
+        text_error(format!("NOGROUP No such key '{key_name}' or consumer group '{group}'"))
     })
 }
 
@@ -103,8 +97,8 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         Reply::Array(vec![
             Reply::Bulk(pending.id.text()),
             Reply::bulk(pending.consumer.as_slice()),
-            integer_reply(pending.idle_ms(key)),
-            integer_reply(pending.delivery_count),
+            number(pending.idle_ms(key)),
+            number(pending.delivery_count),
         ])
     });
     Ok(Reply::Array(entries.collect()))
@@ -131,10 +125,6 @@ fn summary(key: &KeyView, group: &Group) -> Reply {
         id(id_range.map(|id_range| id_range.1)),
         by_consumer,
     ])
-}
-
-pub(super) fn integer_reply(number: u64) -> Reply {
-    Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
 /// Looks up or creates the consumer `name`, and sets its `seen-time` (the time of its last request) to now.
@@ -221,9 +211,10 @@ impl ClaimOptions {
                     remaining_args
                 }
                 [name, ..] => {
-                    return Err(CommandError::Text(
-                        format!("ERR Unrecognized XCLAIM option '{}'", display_name(name)).into(),
-                    ));
+                    return Err(text_error(format!(
+                        "ERR Unrecognized XCLAIM option '{}'",
+                        display_name(name)
+                    )));
                 }
             }
         }

@@ -13,7 +13,7 @@ use super::skipped::SkippedEntries;
 use super::state::{Consumer, Group, KIND, StreamHeader};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
-use crate::error::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
 use crate::limits::{check_group_or_consumer_name, pending_entries_max};
 
@@ -152,10 +152,9 @@ fn find_group(
     key.check_kind(KIND)?;
     let consumer_group = Group::find(key, group).ok_or_else(|| {
         let (key_name, group) = (display_name(key_name), display_name(group));
-        let text = format!(
+        text_error(format!(
             "NOGROUP No such key '{key_name}' or consumer group '{group}' in XREADGROUP with GROUP option"
-        );
-        CommandError::Text(text.into())
+        ))
     })?;
     match start {
         b">" => Ok((consumer_group, None)),
