@@ -46,12 +46,6 @@ fn group_to_rdb(key: &KeyView, group: &Group) -> rdb::ConsumerGroup {
         }
     });
     let pending = pending.collect();
-    let consumers = consumers.into_iter().map(|consumer| rdb::StreamConsumer {
-        name: consumer.name,
-        seen_ms: consumer.seen_ms,
-        active_ms: consumer.active_ms,
-    });
-    let consumers = consumers.collect();
     rdb::ConsumerGroup {
         name: group.name.clone(),
         last_id: group.last_delivered_id.0,
@@ -82,8 +76,7 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
         group.entries_read = rdb_group.entries_read;
         group.write(key);
         for consumer in &rdb_group.consumers {
-            let (name, seen_ms, active_ms) = (consumer.name.clone(), consumer.seen_ms, consumer.active_ms);
-            group.write_consumer(key, &Consumer { name, seen_ms, active_ms });
+            group.write_consumer(key, consumer);
         }
         for pending in &rdb_group.pending {
             let consumer =

@@ -43,7 +43,7 @@ use state::{KIND, StreamHeader, stream_exists};
 
 pub(crate) use dump::{from_rdb, to_rdb};
 pub use multi_key::NEWEST_ENTRY;
-pub use read::{ReadStart, StreamReadRequest, check_group_read};
+pub use read::StreamReadRequest;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[

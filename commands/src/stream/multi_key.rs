@@ -8,7 +8,7 @@ use std::time::Duration;
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 
-use super::read::{self, ReadStart, StreamReadRequest, check_group_read};
+use super::read::{self, StreamReadRequest};
 use crate::collection::CollectionCommand;
 use crate::environment::Wait;
 use crate::error::{CommandError, CommandResult, text_error};
@@ -47,12 +47,12 @@ pub(crate) const XREADGROUP_ONE_STREAM: CollectionCommand =
 pub(crate) const RESOLVE_START: CollectionCommand =
     CollectionCommand::internal("gyre.xstart", |key, args| {
         let &[start] = args else { return Err(CommandError::SYNTAX) };
-        Ok(Reply::Bulk(ReadStart::parse(key, start)?.text()))
+        Ok(Reply::Bulk(read::resolve_start(key, start)?.text()))
     });
-/// Validates one stream of `XREADGROUP` with [`check_group_read`], without delivering any entries.
+/// Validates one stream of `XREADGROUP` with [`read::find_group`], without delivering any entries.
 pub(crate) const CHECK_GROUP: CollectionCommand = CollectionCommand::internal("gyre.xcheck", |key, args| {
     let &[name, group, start] = args else { return Err(CommandError::SYNTAX) };
-    check_group_read(key, name, group, start).map(|()| Reply::Ok)
+    read::find_group(key, name, group, start).map(|_| Reply::Ok)
 });
 /// Replies with the timestamp in the version of a stream's last entry, or with 0 if the key has no entries. A
 /// blocked client waits for this timestamp to change.

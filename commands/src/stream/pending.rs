@@ -137,6 +137,7 @@ fn touch_consumer(key: &mut KeyView, group: &Group, name: &[u8]) -> Consumer {
 }
 
 /// The options that `XCLAIM` or `XAUTOCLAIM` applies to each entry that it claims.
+#[derive(Default)]
 struct ClaimOptions {
     /// An entry is claimed only if its last delivery was at least this many milliseconds ago.
     min_idle_ms: u64,
@@ -159,15 +160,7 @@ impl ClaimOptions {
     fn new(key: &KeyView, min_idle: &[u8], error_text: &'static str) -> Result<ClaimOptions, CommandError> {
         let min_idle = parse_integer(min_idle).ok_or(CommandError::text(error_text))?;
         let min_idle_ms = u64::try_from(min_idle).unwrap_or(0);
-        let (is_forced, is_just_id) = (false, false);
-        Ok(ClaimOptions {
-            min_idle_ms,
-            delivered_ms: key.now().0,
-            retry_count: None,
-            is_forced,
-            is_just_id,
-            last_id: Id::ZERO,
-        })
+        Ok(ClaimOptions { min_idle_ms, delivered_ms: key.now().0, ..ClaimOptions::default() })
     }
 
     fn parse_options(&mut self, key: &KeyView, args: &[&[u8]]) -> Result<(), CommandError> {
@@ -228,10 +221,7 @@ impl ClaimOptions {
         mut pending: PendingEntry,
         consumer: &mut Consumer,
     ) -> Option<Reply> {
-        if pending.idle_ms(key) < self.min_idle_ms {
-            return None;
-        }
-        Some(self.assign(key, &mut pending, consumer))
+        (pending.idle_ms(key) >= self.min_idle_ms).then(|| self.assign(key, &mut pending, consumer))
     }
 
     /// Transfers `pending` to `consumer`, and returns the reply for that entry.

@@ -23,7 +23,7 @@ use crate::limits::{check_group_or_consumer_name, pending_entries_max};
 const SEEN_TIME_UPDATE_INTERVAL_MS: u64 = 1_000;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct StreamReadRequest<'a> {
     /// The names of the group and the consumer, for `XREADGROUP`.
     pub group: Option<(&'a [u8], &'a [u8])>,
@@ -40,8 +40,7 @@ pub struct StreamReadRequest<'a> {
 impl<'a> StreamReadRequest<'a> {
     /// Parses the arguments of `XREADGROUP` if `is_xreadgroup` is true, and those of `XREAD` otherwise.
     pub fn parse(args: &[&'a [u8]], is_xreadgroup: bool) -> Result<StreamReadRequest<'a>, CommandError> {
-        let mut request =
-            StreamReadRequest { group: None, block_ms: None, count: 0, is_noack: false, streams: Vec::new() };
+        let mut request = StreamReadRequest::default();
         let mut remaining_args = args;
         loop {
             remaining_args = match remaining_args {
@@ -99,51 +98,31 @@ fn parse_timeout(arg: &[u8]) -> Result<u64, CommandError> {
     u64::try_from(ms).map_err(|_| CommandError::text("ERR timeout is negative"))
 }
 
-/// The position at which `XREAD` starts: it returns only entries with IDs higher than this one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadStart(Id);
-
-impl ReadStart {
-    /// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
-    pub fn parse(key: &KeyView, arg: &[u8]) -> Result<ReadStart, CommandError> {
-        key.check_kind(KIND)?;
-        match arg {
-            b"$" => Ok(ReadStart(StreamHeader::aggregate(key).last_id)),
-            b">" => Err(CommandError::text(
-                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
-            )),
-            _ => Id::parse(arg, 0).map(ReadStart),
-        }
-    }
-
-    /// Formats the ID as an argument for `XREAD`.
-    pub fn text(self) -> Vec<u8> {
-        self.0.text()
+/// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
+/// `XREAD` returns only entries with higher IDs.
+pub(super) fn resolve_start(key: &KeyView, arg: &[u8]) -> Result<Id, CommandError> {
+    key.check_kind(KIND)?;
+    match arg {
+        b"$" => Ok(StreamHeader::aggregate(key).last_id),
+        b">" => Err(CommandError::text(
+            "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+        )),
+        _ => Id::parse(arg, 0),
     }
 }
 
 /// `XREAD` on one stream, with the arguments `start count`. Returns nil if there are no entries.
 pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let &[start, count] = args else { return Err(CommandError::SYNTAX) };
-    let (ReadStart(start), count) = (ReadStart::parse(key, start)?, parse_count(count)?);
+    let (start, count) = (resolve_start(key, start)?, parse_count(count)?);
     let entries = key.iter(ElementKind::StreamEntry, entry_count_up_to(key, start)).take(count);
     Ok(array_or_nil(entries.map(to_reply).collect()))
 }
 
-/// Checks that `XREADGROUP` can read the stream in `key`: the consumer group `group` must exist, and the
-/// `start` argument must be valid. `key_name` is used only in the error message.
-pub fn check_group_read(
-    key: &KeyView,
-    key_name: &[u8],
-    group: &[u8],
-    start: &[u8],
-) -> Result<(), CommandError> {
-    find_group(key, key_name, group, start).map(drop)
-}
-
 /// Looks up the group, and parses `start`. The returned ID is `None` if `start` is `>`, which requests new
 /// entries. Any other `start` is an ID, and requests the consumer's pending entries with higher IDs.
-fn find_group(
+/// `key_name` is used only in the error message.
+pub(super) fn find_group(
     key: &KeyView,
     key_name: &[u8],
     group: &[u8],

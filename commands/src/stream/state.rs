@@ -21,6 +21,7 @@
 //! A group's number is the hash of its name, so both sides of a network partition derive the same number.
 //! [`super::pending_list`] describes the pending entries.
 
+pub(super) use gyre_rdb::StreamConsumer as Consumer;
 use gyre_storage::{Element, ElementId, ElementKind, SHARED_RANK, varint};
 
 use super::delivery_history::DeliveryHistory;
@@ -148,7 +149,7 @@ impl StreamHeader {
 }
 
 /// A consumer group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct Group {
     pub(super) name: Vec<u8>,
     /// The hash of `name`. It forms the upper bits of the ID of every element that belongs to this group.
@@ -183,18 +184,7 @@ impl Group {
 
     /// A new group named `name`. Set its start position with [`Group::set_start`].
     pub(super) fn new(name: &[u8]) -> Group {
-        let number = Group::number(name);
-        Group {
-            name: name.to_vec(),
-            number,
-            start_id: Id::ZERO,
-            last_delivered_id: Id::ZERO,
-            entries_read: None,
-            scanned_ids: Vec::new(),
-            delivered_late_ids: Vec::new(),
-            delivery_history: DeliveryHistory::default(),
-            skipped: SkippedEntries::default(),
-        }
+        Group { name: name.to_vec(), number: Group::number(name), ..Group::default() }
     }
 
     fn decode(element: &Element) -> Group {
@@ -330,24 +320,13 @@ impl Group {
     }
 }
 
-/// A consumer of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Consumer {
-    pub(super) name: Vec<u8>,
-    /// The time of the consumer's last request, as a Unix time in milliseconds.
-    pub(super) seen_ms: u64,
-    /// The Unix time in milliseconds at which the consumer last received an entry, or `None` if it has
-    /// received none.
-    pub(super) active_ms: Option<u64>,
-}
-
 impl Group {
     fn consumer_element_id(&self, name: &[u8]) -> ElementId {
         element_id(self.number, CONSUMERS_SECTION, hash(name, 80), SHARED_RANK)
     }
 
     pub(super) fn consumer(&self, key: &KeyView, name: &[u8]) -> Option<Consumer> {
-        key.get_by_id(self.consumer_element_id(name)).map(Consumer::decode)
+        key.get_by_id(self.consumer_element_id(name)).map(decode_consumer)
     }
 
     /// All consumers, sorted by name.
@@ -358,7 +337,7 @@ impl Group {
         );
         let elements =
             key.iter(KIND, key.index_of(first_element_id)).take_while(|element| element.id < end_element_id);
-        let mut consumers: Vec<Consumer> = elements.map(Consumer::decode).collect();
+        let mut consumers: Vec<Consumer> = elements.map(decode_consumer).collect();
         consumers.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         consumers
     }
@@ -375,14 +354,12 @@ impl Group {
     }
 }
 
-impl Consumer {
-    fn decode(element: &Element) -> Consumer {
-        let mut reader = VarintReader(element.value());
-        Consumer {
-            name: element.name().to_vec(),
-            seen_ms: reader.number(),
-            active_ms: reader.number().checked_sub(1),
-        }
+fn decode_consumer(element: &Element) -> Consumer {
+    let mut reader = VarintReader(element.value());
+    Consumer {
+        name: element.name().to_vec(),
+        seen_ms: reader.number(),
+        active_ms: reader.number().checked_sub(1),
     }
 }
 
