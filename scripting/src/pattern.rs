@@ -287,12 +287,10 @@ impl<'a> Matcher<'a> {
             self.work.charge_and_check(1)?;
             repetitions += 1;
         }
-        while repetitions >= repetitions_min {
+        for repetitions in (repetitions_min..=repetitions).rev() {
             if let Some(match_end) = self.match_from(s + repetitions, item_end + 1)? {
                 return Ok(Some(match_end));
             }
-            let Some(fewer_repetitions) = repetitions.checked_sub(1) else { break };
-            repetitions = fewer_repetitions;
         }
         Ok(None)
     }

@@ -18,7 +18,7 @@ impl Random {
 
     /// Creates the generator that `math.randomseed(seed)` selects. Only the lower 32 bits of `seed` are used.
     pub(crate) fn from_script_seed(seed: i64) -> Self {
-        let low_bits = u64::from_le_bytes(seed.to_le_bytes()) & 0xffff_ffff;
+        let low_bits = seed.cast_unsigned() & 0xffff_ffff;
         Self(low_bits << 16 | 0x330e)
     }
 

@@ -1,6 +1,6 @@
 //! The source code of a script, and the SHA-1 by which clients identify it.
 
-use std::fmt::{self, Display, Formatter, Write as _};
+use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
 
 use sha1::{Digest as _, Sha1};
@@ -52,10 +52,7 @@ impl Display for Sha {
 
 /// The SHA-1 of `text` in hexadecimal, as `redis.sha1hex` and `SCRIPT LOAD` return it.
 pub fn sha1hex(text: &[u8]) -> String {
-    let mut digits = String::with_capacity(40);
-    // Writing to a string never fails.
-    let _ = write!(digits, "{}", Sha::of(text));
-    digits
+    Sha::of(text).to_string()
 }
 
 /// The source code of a script or a library. Cheap to clone.
