@@ -23,6 +23,7 @@ pub enum Provenance {
 }
 
 /// An LRU cache of scripts that have compiled successfully, with one partition for each [`Provenance`].
+#[derive(Default)]
 pub struct ScriptCache {
     from_eval: Partition,
     from_script_load: Partition,
@@ -36,17 +37,6 @@ pub struct ScriptCache {
 struct Partition {
     sources: LruCache<Sha, ScriptSource>,
     bytes: usize,
-}
-
-impl Default for ScriptCache {
-    fn default() -> Self {
-        ScriptCache {
-            from_eval: Partition::new(),
-            from_script_load: Partition::new(),
-            flushed_at: Hlc(0),
-            evictions: 0,
-        }
-    }
 }
 
 impl ScriptCache {
@@ -95,11 +85,13 @@ impl ScriptCache {
     }
 }
 
-impl Partition {
-    fn new() -> Partition {
+impl Default for Partition {
+    fn default() -> Partition {
         Partition { sources: LruCache::unbounded(), bytes: 0 }
     }
+}
 
+impl Partition {
     /// Adds `source`, and returns the number of scripts evicted to stay within `count_max` and
     /// [`PARTITION_BYTES_MAX`].
     fn insert(&mut self, source: &ScriptSource, count_max: usize) -> u64 {
