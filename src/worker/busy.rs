@@ -62,8 +62,7 @@ pub(super) async fn run_watchdog(worker: Rc<Worker>) {
 }
 
 fn report_busy(worker: &Rc<Worker>, workers: Vec<u16>) {
-    let now = worker.now();
-    worker.node().on_every_worker(move |worker| worker.step(|tick| tick.core.on_busy(now, tick.node.id)));
+    worker.node().activity.iter().for_each(|activity| activity.add_busy_report(worker.now()));
     let message = Message::Busy { workers };
     worker.step(|tick| {
         for &peer in worker.dialed_members.borrow().iter() {

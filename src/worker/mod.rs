@@ -188,6 +188,9 @@ impl Worker {
     fn within_tick<R>(self: &Rc<Self>, work: impl FnOnce(&mut Tick<'_>) -> R) -> R {
         let mut state = self.state.borrow_mut();
         let State { core, shell } = &mut *state;
+        if let Some(activity) = self.node.activity.get(self.index) {
+            activity.take_busy_reports().into_iter().for_each(|at| core.on_busy(at, self.node.id));
+        }
         let config = self.node.config.load();
         work(&mut Tick { core, shell, now: self.now(), worker: self, node: &self.node, config: &config })
     }

@@ -82,22 +82,24 @@ impl CoordinatorState {
             && entry.recovery.attempts == 0
         {
             entry.recovery.recover_at = entry.recovery.recover_at.min(now + delay);
+            entry.recovery.is_expedited = true;
         }
         self.schedule_recovery_check(now);
     }
 
-    /// Restarts the timeouts of the transactions that may be unfinished only because `busy_node` is slow.
+    /// Postpones the timeouts of the transactions that may be unfinished only because `busy_node` is slow.
     /// Recovery would abort them.
     pub(in crate::coordinator) fn postpone_recoveries(&self, now: Now, busy_node: NodeId) {
-        let restarted = self.new_recovery_state(now.mono, 0);
+        let recover_at = now.mono + self.config.stall_timeout;
         for (id, Entry { members, recovery, .. }) in &mut self.config.transactions.lock().entries {
             if recovery.attempts == 0
+                && !recovery.is_expedited
                 && Duration::from_millis(now.wall.0.saturating_sub(id.0.hlc.millis())) < BUSY_TIME_MAX
                 && members.nodes.contains(&busy_node)
                 && members.nodes.iter().all(|&node| self.is_reachable(node))
             {
-                recovery.recover_at = recovery.recover_at.max(restarted.recover_at);
-                recovery.in_doubt_at = recovery.in_doubt_at.max(restarted.in_doubt_at);
+                recovery.recover_at = recovery.recover_at.max(recover_at);
+                recovery.in_doubt_at = recovery.in_doubt_at.max(recover_at + OTHER_PROPOSER_GRACE);
             }
         }
     }
@@ -160,6 +162,7 @@ impl CoordinatorState {
         entry: &mut Entry,
     ) -> Option<RecoveryOp> {
         if entry.recovery.attempts == 0 && !self.is_reachable(id.coordinator()) {
+            entry.recovery.is_expedited = true;
             // A nonzero ballot means that another node has begun the recovery. Wait for that node, but only
             // briefly, because its decision may never reach this node.
             let grace =

@@ -114,6 +114,8 @@ pub(super) struct RecoveryState {
     pub(super) in_doubt_at: MonoMicros,
     /// When this node next tries to [recover](super::recovery) the transaction.
     pub(super) recover_at: MonoMicros,
+    /// Whether the coordinator is known to have failed or given up, so that recovery must not be postponed.
+    pub(super) is_expedited: bool,
     /// How many recovery attempts this node has started.
     pub(super) attempts: u32,
     /// The highest ballot that this node has tried or seen.
