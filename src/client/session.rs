@@ -202,9 +202,8 @@ impl Session {
         if self.settings.multi.is_some() && !command.has(Traits::SKIPS_MULTI_QUEUE) {
             return self.queue(command, args, tick);
         }
-        if !command.flags.contains(Flags::READONLY)
-            && tick.core.is_write_paused(tick.now.mono, || self.key_hashes(command, args))
-        {
+        if tick.core.is_write_paused(tick.now.mono, || self.written_key_hashes(command, args)) {
+            self.mark_active(tick);
             self.waiting_for = Some(WaitingFor::Backpressure);
             return Dispatch::MustWait;
         }
@@ -236,13 +235,19 @@ impl Session {
         }
     }
 
-    /// The hashes of the keys that `command` names, or that the queued commands name if it is `EXEC`.
+    /// The hashes of the keys that `command` names, if it may write. For `EXEC`, those of the queued commands.
     #[cold]
-    fn key_hashes(&self, command: &CommandSpec, args: Args<'_>) -> Vec<u64> {
-        let named = command.keys(args).map(|(index, _)| KeyRef::new(self.settings.db, args.arg(index)));
-        let queued =
-            self.queue.transaction.keys(self.settings.db).filter(|_| command.is(ServerCommand::Exec));
-        named.chain(queued).map(|key| key.hash64()).collect()
+    fn written_key_hashes(&self, command: &CommandSpec, args: Args<'_>) -> Vec<u64> {
+        if command.is(ServerCommand::Exec) {
+            let queued = self.queue.transaction.commands().iter();
+            return queued
+                .flat_map(|(command, args)| self.written_key_hashes(command, args.args()))
+                .collect();
+        }
+        let may_write = command.flags.contains(Flags::WRITE)
+            || command.runs_script() && !command.flags.contains(Flags::READONLY);
+        let keys = command.keys(args).filter(|_| may_write);
+        keys.map(|(index, _)| KeyRef::new(self.settings.db, args.arg(index)).hash64()).collect()
     }
 
     /// Publishes a message. Spawns a task only if the message cannot be

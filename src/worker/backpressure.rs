@@ -5,10 +5,11 @@
 use std::cell::Cell;
 
 use gyre_cluster::coordinator::{CompletionTag, Coordinator};
+use gyre_storage::KeyRef;
 use tokio::sync::Notify;
 
-use crate::worker::Worker;
 use crate::worker::shell::full_record_request_link;
+use crate::worker::{TIMER_GRANULARITY, Worker};
 
 /// A request of at least this many bytes is *large*, and waits while the send queue to any peer exceeds a
 /// size limit. Smaller requests overtake the waiting large ones. A small request waits only when a queue
@@ -54,6 +55,13 @@ impl Worker {
     pub async fn wait_for_send_capacity(&self, bytes: usize) {
         while bytes >= LARGE_REQUEST_BYTES && !self.has_send_capacity() {
             self.wait_for_wakeup().await;
+        }
+    }
+
+    /// Waits while a transaction has [paused](Coordinator::is_write_paused) the writers of `key`.
+    pub async fn wait_while_paused(&self, key: KeyRef<'_>) {
+        while self.inspect(|core| core.is_write_paused(self.now().mono, || vec![key.hash64()])) {
+            tokio::time::sleep(TIMER_GRANULARITY).await;
         }
     }
 

@@ -190,6 +190,7 @@ async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Res
     if cx.node().is_over_max_data.load(Ordering::Relaxed) {
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, MAX_DATA_EXCEEDED));
     }
+    cx.worker().wait_while_paused(KeyRef::new(params.db, key)).await;
     let expiry = params.expiry(cx.now())?;
     let rmw = match (&context, condition) {
         (Some(context), _) => Rmw::SetSibling { context, value: &value, expiry },
@@ -221,6 +222,7 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
             return Err(Problem::bad_request("DELETE does not support If-None-Match"));
         }
     };
+    cx.worker().wait_while_paused(KeyRef::new(params.db, key)).await;
     match cx.rmw(params.db, key, &rmw).await? {
         // A delete with a context removes only the siblings that the client has seen. It succeeds even if
         // none of those siblings still exists.

@@ -412,6 +412,9 @@ impl Operation for CommitOp {
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         self.id = TransactionId(cx.env.new_version(cx.now));
         self.retry.priority.begin_attempt(self.id.0);
+        if self.retry.priority.renew_pause(cx) {
+            cx.poll_soon();
+        }
         let action = self.lock(cx);
         self.intercept_finish(cx, action)
     }
