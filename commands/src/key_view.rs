@@ -424,9 +424,16 @@ impl KeyView {
     }
 
     /// Counts the members of a sorted set for which `is_before(score, name)` is true, by binary search. As
-    /// with `slice::partition_point`, those members must precede all others in order of score and name.
+    /// with `slice::partition_point`, those members must precede all others in order of score and name. That
+    /// must hold for any members, including those that this view has removed.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.elements.score_rank(is_before)
+    }
+
+    /// Counts the members of a sorted set for which `is_before(name)` is true. As in Redis, the count is
+    /// meaningful only if all members have the same score, but it never exceeds their number.
+    pub fn name_rank(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
+        self.elements.with_changes().score_rank(|_, name| is_before(name))
     }
 
     /// Adds an element at one end of a list.

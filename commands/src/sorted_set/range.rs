@@ -133,16 +133,14 @@ enum Boundary<'a> {
 impl Boundary<'_> {
     /// The number of members before the boundary.
     fn rank(self, key: &KeyView) -> usize {
-        key.score_rank(|score, name| match self {
-            Boundary::Score(boundary_value, is_after) => {
-                score < boundary_value || is_after && score == boundary_value
+        match self {
+            Boundary::Score(value, is_after) => {
+                key.score_rank(|score, _| score < value || is_after && score == value)
             }
-            Boundary::Lex(boundary_value, is_after) => {
-                name < boundary_value || is_after && name == boundary_value
-            }
-            Boundary::First => false,
-            Boundary::Last => true,
-        })
+            Boundary::Lex(value, is_after) => key.name_rank(|name| name < value || is_after && name == value),
+            Boundary::First => 0,
+            Boundary::Last => key.len(KIND),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 
-use crate::testing::Keyspace;
+use crate::testing::{Keyspace, format_reply, run};
 
 #[test]
 fn replies_match_redis() {
@@ -64,4 +64,14 @@ proptest! {
         prop_assert_eq!(keys.query(&format!("zremrangebyscore key {range}")), names.len().to_string());
         prop_assert_eq!(keys.query("zcard key"), (scores.len() - names.len()).to_string());
     }
+}
+
+#[test]
+fn a_range_by_name_ignores_a_member_with_another_score_that_was_just_removed() {
+    let mut keys = Keyspace::default();
+    keys.check("zadd key 0 x 0 y 0 z 1 a = 4");
+    let mut view = keys.key_view(b"key");
+    let replies =
+        ["zrem a", "zlexcount - [m", "zlexcount [m +"].map(|line| format_reply(run(&mut view, line)));
+    assert_eq!(replies, ["1", "0", "3"]);
 }
