@@ -28,7 +28,9 @@ use crate::client::databases::is_client_db;
 use crate::client::registry::{AcceptedConnection, ClientEntry};
 use crate::client::settings::{AuthState, SessionSettings};
 use crate::client::shared::SharedState;
-use crate::client::state::{Attempt, AttemptState, CommandContext, Connection, Connections, PendingMessage};
+use crate::client::state::{
+    Attempt, AttemptState, CommandContext, Connection, Connections, PendingMessage, Session,
+};
 use crate::client::{client_info, tracking};
 use crate::worker::Worker;
 use crate::worker::node::Node;
@@ -45,19 +47,19 @@ pub struct SyncCommandContext<'a> {
 }
 
 impl CommandContext {
-    /// The context of a command from the connection with the given index and `settings`. `is_result_cached`
-    /// says whether the client caches what the command reads.
-    pub fn new(
-        worker: Rc<Worker>,
-        connections: Rc<Connections>,
-        connection_index: u32,
-        settings: &SessionSettings,
-        is_result_cached: bool,
-    ) -> CommandContext {
+    /// The context of a command from `session`. `is_result_cached` says whether the client caches what the
+    /// command reads.
+    pub fn new(worker: &Rc<Worker>, session: &Session, is_result_cached: bool) -> CommandContext {
+        let (connection_index, settings) = (session.index, &session.settings);
         let SessionSettings { id: client_id, db, levels, .. } = *settings;
         let redirects_invalidations =
             settings.tracking.as_ref().is_some_and(|tracking| tracking.redirect.is_some());
-        let base = CommandContext::without_connection(worker, connections, db, levels);
+        let base = CommandContext::without_connection(
+            Rc::clone(worker),
+            Rc::clone(&session.connections),
+            db,
+            levels,
+        );
         CommandContext { connection_index, client_id, is_result_cached, redirects_invalidations, ..base }
             .with_user(Some(settings.user.id))
     }

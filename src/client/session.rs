@@ -157,8 +157,7 @@ impl Session {
             }
             return;
         }
-        let resp = self.settings.resp;
-        self.pipeline.write_immediate(|out| Writer::new(out, resp).error(&error.to_string()));
+        self.write_immediate(|writer| writer.error(&error.to_string()));
     }
 
     /// Starts one request or replies to it at once, unless it must wait.
@@ -320,11 +319,7 @@ impl Session {
             return self.reject_command(command, &Reply::error(text));
         }
         self.queue.transaction.push(command, args.to_owned());
-        let resp = self.settings.resp;
-        if !self.settings.take_reply_suppression() {
-            self.pipeline.write_immediate(|out| Writer::new(out, resp).simple("QUEUED"));
-        }
-        Dispatch::Handled
+        self.reply_unless_suppressed(|writer| writer.simple("QUEUED"))
     }
 
     fn reject_request(&mut self, error: &Reply) -> Dispatch {
@@ -332,11 +327,7 @@ impl Session {
             self.settings.abort_multi();
             self.connections.shared.metrics.count_error(text);
         }
-        let resp = self.settings.resp;
-        if !self.settings.take_reply_suppression() {
-            self.pipeline.write_immediate(|out| error.write(&mut Writer::new(out, resp)));
-        }
-        Dispatch::Handled
+        self.reply_unless_suppressed(|writer| error.write(writer))
     }
 
     fn run_immediately(
@@ -384,10 +375,7 @@ impl Session {
         self.record_immediate_reply(command, args, &reply, duration_us, tick);
         // The commands `CLIENT REPLY OFF` and `CLIENT REPLY SKIP` get no reply themselves.
         match self.settings.reply_mode {
-            ReplyMode::On => {
-                let resp = self.settings.resp;
-                self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
-            }
+            ReplyMode::On => self.write_immediate(|writer| reply.write(writer)),
             ReplyMode::SkipCurrent => self.settings.reply_mode = ReplyMode::On,
             ReplyMode::Off | ReplyMode::SkipNext => {}
         }
@@ -405,11 +393,20 @@ impl Session {
         tick: &Tick<'_>,
     ) -> Dispatch {
         self.record_immediate_reply(command, args, reply, 0, tick);
-        let resp = self.settings.resp;
+        self.reply_unless_suppressed(|writer| reply.write(writer))
+    }
+
+    /// Ends a request with the reply that `write` produces, unless `CLIENT REPLY` suppresses that reply.
+    fn reply_unless_suppressed(&mut self, write: impl FnOnce(&mut Writer<'_>)) -> Dispatch {
         if !self.settings.take_reply_suppression() {
-            self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
+            self.write_immediate(write);
         }
         Dispatch::Handled
+    }
+
+    /// Writes a reply in the session's protocol, after the replies of the commands in flight.
+    fn write_immediate(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
+        self.pipeline.write_immediate(|out| write(&mut Writer::new(out, self.settings.resp)));
     }
 
     /// Adds a command to the pipeline and the client's statistics, and returns its sequence number.

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use gyre_cluster::time::MonoMicros;
 use gyre_commands::footprint::{OUT_OF_MEMORY, resize_reservation};
-use gyre_protocol::{BudgetExhausted, Limits, Writer};
+use gyre_protocol::{BudgetExhausted, Limits};
 
 use crate::client::settings::AuthState;
 use crate::client::state::Session;
@@ -57,8 +57,7 @@ impl Session {
     pub(in crate::client) fn reject_input(&mut self) {
         self.is_closing = true;
         (self.buffer, self.missing_bytes) = (BytesMut::new(), 0);
-        let resp = self.settings.resp;
-        self.pipeline.write_immediate(|out| Writer::new(out, resp).error(OUT_OF_MEMORY));
+        self.write_immediate(|writer| writer.error(OUT_OF_MEMORY));
     }
 
     /// The free space that the next read needs.

@@ -16,8 +16,8 @@ use super::Dispatch;
 use crate::client::pipeline::{Access, RetainedRequest};
 use crate::client::render::ReplyShape;
 use crate::client::state::{OpenChain, Session};
-use crate::worker::Tick;
 use crate::worker::shell::LocalReadResult;
+use crate::worker::{Tick, command_tag};
 
 /// A request for a command on one key.
 #[derive(Clone, Copy)]
@@ -179,12 +179,7 @@ impl Session {
     /// Passes the open chains to the coordinator.
     pub(super) fn submit_chains(&mut self, tick: &mut Tick<'_>) {
         for OpenChain { chain, first_sequence, .. } in self.open_chains.drain(..) {
-            chain.submit(
-                tick.core,
-                tick.shell,
-                tick.now,
-                crate::worker::command_tag(self.index, first_sequence),
-            );
+            chain.submit(tick.core, tick.shell, tick.now, command_tag(self.index, first_sequence));
         }
     }
 

@@ -65,19 +65,16 @@ impl Session {
         } else {
             Transaction::of(command, args.to_owned())
         };
-        let open = self.open_request.get_or_insert_with(|| OpenRequest {
-            cx: CommandContext::new(
-                Rc::clone(tick.worker),
-                Rc::clone(&self.connections),
-                self.index,
-                &self.settings,
-                false,
-            ),
-            request: Request::new(rand::random(), options, []),
-            sequences: SmallVec::new(),
-            bytes: 0,
-            in_flight,
-        });
+        if self.open_request.is_none() {
+            self.open_request = Some(OpenRequest {
+                cx: CommandContext::new(tick.worker, self, false),
+                request: Request::new(rand::random(), options, []),
+                sequences: SmallVec::new(),
+                bytes: 0,
+                in_flight,
+            });
+        }
+        let open = self.open_request.as_mut().expect("a request is open");
         open.in_flight += 1;
         open.bytes += transaction.memory_bytes();
         open.sequences.push(sequence);
@@ -134,8 +131,7 @@ impl Session {
             // An earlier `CLIENT CACHING` applies only to this command.
             tracking.caching_override = None;
         }
-        let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
-        let cx = CommandContext::new(worker, connections, self.index, &self.settings, false);
+        let cx = CommandContext::new(tick.worker, self, false);
         let permit = Rc::clone(&self.permit);
         tokio::task::spawn_local(async move {
             cx.complete(sequence, &confirmation.await);
@@ -166,8 +162,7 @@ impl Session {
         let tracking = self.settings.tracking.as_mut();
         let is_reply_cached =
             tracking.is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
-        let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
-        let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_reply_cached);
+        let cx = CommandContext::new(tick.worker, self, is_reply_cached);
         let (arguments, permit) = (args.to_owned(), Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
             let reply = if command.flags.contains(Flags::BLOCKING) {
