@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use gyre_cluster::bootstrap::{BootstrapMessage, BootstrapOptions, handle_fresh_node};
-use gyre_cluster::coordinator::LinkId;
+use gyre_cluster::coordinator::{LinkId, Shell};
 use gyre_cluster::handshake::AuthenticatedPeer;
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
@@ -15,8 +15,8 @@ use gyre_cluster::topology::Topology;
 use gyre_storage::StorageError;
 
 use crate::identity;
+use crate::worker::Worker;
 use crate::worker::node::Node;
-use crate::worker::{Tick, Worker};
 
 /// The bootstrap options of a node that does not yet belong to a cluster.
 pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
@@ -102,18 +102,11 @@ pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, by
     });
     match (install_result, reply) {
         (Ok(_), Some(reply)) => worker.step(|tick| {
-            let clock = tick.node.clock.latest();
-            tick.shell.outboxes.respond(link, &Message::Bootstrap { bytes: &encode_message(&reply) }, clock);
+            tick.shell.respond(link, &Message::Bootstrap { bytes: &encode_message(&reply) });
         }),
         (Ok(_), None) => {}
         (Err(error), _) => tracing::error!(%error, "cannot store the topology"),
     }
-}
-
-fn send(tick: &mut Tick<'_>, to: NodeId, message: &BootstrapMessage) {
-    let clock = tick.node.clock.latest();
-    // If there is no connection to `to`, the message is dropped. The bootstrap protocol sends it again later.
-    tick.shell.outboxes.send(to, &Message::Bootstrap { bytes: &encode_message(message) }, clock);
 }
 
 fn encode_message(message: &BootstrapMessage) -> Vec<u8> {
@@ -131,12 +124,13 @@ pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
     let Some(topology) = topology.as_ref() else { return };
     let peer_id = peer.identity.node;
     worker.step(|tick| {
-        let (clock, bytes) = (tick.node.clock.latest(), topology.encode());
-        tick.shell.outboxes.send(peer_id, &Message::Topology { bytes: &bytes }, clock);
+        tick.shell.send(peer_id, &Message::Topology { bytes: &topology.encode() });
         if peer.identity.cluster_id == 0 {
             // The peer belongs to no cluster. It may be a member that has lost its disk, and would bootstrap
             // a second cluster unless it is told that this cluster exists.
-            send(tick, peer_id, &BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id });
+            let message = BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id };
+            // Without a connection, the message is dropped. The bootstrap protocol sends it again later.
+            tick.shell.send(peer_id, &Message::Bootstrap { bytes: &encode_message(&message) });
         }
     });
 }

@@ -24,7 +24,7 @@ use gyre_cluster::control::{
     Control, ControlContext, ControlEffect, ControlEvent, ControlInput, ControlOptions, ControlSettings,
     SeedEvent, StorageJob,
 };
-use gyre_cluster::coordinator::LinkId;
+use gyre_cluster::coordinator::{LinkId, Shell};
 use gyre_cluster::evict::DataLimit;
 use gyre_cluster::gossip::{DownCause, GossipSettings};
 use gyre_cluster::handshake::AuthenticatedPeer;
@@ -256,9 +256,7 @@ impl ControlShell {
         match effect {
             ControlEffect::Send { to, bytes } => {
                 if let Ok(message) = Message::decode(&bytes) {
-                    self.worker.step(|tick| {
-                        tick.shell.outboxes.send(to, &message, tick.node.clock.latest());
-                    });
+                    self.worker.step(|tick| tick.shell.send(to, &message));
                 }
             }
             ControlEffect::Job(job) => {

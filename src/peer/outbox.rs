@@ -202,13 +202,7 @@ impl Outboxes {
         let link = self.by_node.get(node)?;
         let since = link.stalled_since();
         if link.should_ping(now) {
-            push(
-                link,
-                &Message::Ping { nonce: now.0 },
-                timestamp,
-                &mut self.shared_buffers,
-                &mut self.dirty_links,
-            );
+            self.send(node, &Message::Ping { nonce: now.0 }, timestamp);
         }
         since
     }

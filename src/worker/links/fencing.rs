@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gyre_cluster::coordinator::Shell;
 use gyre_cluster::handshake::AuthenticatedPeer;
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
@@ -57,10 +58,7 @@ pub(super) async fn is_duplicate(
 /// Sends a `Ping` over this worker's existing link to `peer`. Unlike a TCP acknowledgment, an answer proves
 /// that the process is alive.
 fn send_ping(worker: &Rc<Worker>, peer: NodeId) {
-    worker.step(|tick| {
-        let ping = Message::Ping { nonce: tick.now.mono.0 };
-        tick.shell.outboxes.send(peer, &ping, tick.node.clock.latest());
-    });
+    worker.step(|tick| tick.shell.send(peer, &Message::Ping { nonce: tick.now.mono.0 }));
 }
 
 /// The latest incarnation number of node `id` that this node knows of; 0 if it knows of none.

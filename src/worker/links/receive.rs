@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use gyre_cluster::control::ControlInput;
-use gyre_cluster::coordinator::LinkId;
+use gyre_cluster::coordinator::{LinkId, Shell};
 use gyre_cluster::frame::{FrameLimits, IncomingMessage, Reassembler};
 use gyre_cluster::handshake::{AuthenticatedPeer, HandshakeError, partner_worker};
 use gyre_cluster::message::{DecodeError, Message};
@@ -278,9 +278,9 @@ fn process_message(
     link_kind: LinkKind,
 ) -> Result<(), String> {
     let from = peer.identity.node;
-    if link_kind == LinkKind::ExpiredMember {
+    let (LinkKind::Outbound(link) | LinkKind::Inbound(link)) = link_kind else {
         return process_expired_member_message(tick, incoming, message.as_ref().ok(), peer);
-    }
+    };
     if incoming.kind == MESSAGE_FRAME && Message::is_ping_or_pong(&incoming.payload) {
         return process_clock_message(tick, incoming, message, peer, link_kind);
     }
@@ -302,40 +302,29 @@ fn process_message(
             }
         }
         Ok(Message::Rpc { request, bytes }) => {
-            if let LinkKind::Outbound(link) | LinkKind::Inbound(link) = link_kind {
-                let clients = tick.worker.clients();
-                clients
-                    .handle_pubsub_message(tick, (from, link), request, bytes)
-                    .map_err(|error| error.to_string())?;
-            }
+            let clients = tick.worker.clients();
+            clients
+                .handle_pubsub_message(tick, (from, link), request, bytes)
+                .map_err(|error| error.to_string())?;
         }
         Ok(Message::RunTransaction { request, bytes }) => {
-            if let LinkKind::Outbound(link) | LinkKind::Inbound(link) = link_kind {
-                tick.worker.clients().run_transaction(
-                    tick.worker,
-                    RequestOrigin::Peer { link, request },
-                    bytes,
-                );
-            }
+            tick.worker.clients().run_transaction(tick.worker, RequestOrigin::Peer { link, request }, bytes);
         }
-        Ok(message) => match link_kind {
-            LinkKind::Outbound(link) | LinkKind::Inbound(link) if is_for_control_plane(&message) => {
-                let mut bytes = Vec::new();
-                message.encode(&mut bytes);
-                tick.node.on_control_plane(move |plane| plane.receive(from, link, &bytes));
+        Ok(message) if is_for_control_plane(&message) => {
+            let mut bytes = Vec::new();
+            message.encode(&mut bytes);
+            tick.node.on_control_plane(move |plane| plane.receive(from, link, &bytes));
+        }
+        Ok(message) => {
+            if let Message::MergeRows { record, .. } = &message
+                && record.is_register_only()
+                && record.encoded().len() >= LARGE_VALUE_BYTES
+            {
+                // Share the record's buffer, so that storing it needs no further copy.
+                tick.shell.outboxes.shared_buffers.register(Bytes::from_owner(record.clone()));
             }
-            LinkKind::Outbound(link) | LinkKind::Inbound(link) => {
-                if let Message::MergeRows { record, .. } = &message
-                    && record.is_register_only()
-                    && record.encoded().len() >= LARGE_VALUE_BYTES
-                {
-                    // Share the record's buffer, so that storing it needs no further copy.
-                    tick.shell.outboxes.shared_buffers.register(Bytes::from_owner(record.clone()));
-                }
-                tick.core.receive(tick.shell, tick.now, from, link, message);
-            }
-            LinkKind::ExpiredMember => {}
-        },
+            tick.core.receive(tick.shell, tick.now, from, link, message);
+        }
         // Ignore a message of an unknown kind. A peer that runs a newer release may send one during a rolling
         // upgrade.
         Err(DecodeError::UnknownKind { .. }) => {}
@@ -413,10 +402,8 @@ fn process_clock_message(
         }
         Message::Ping { nonce } => {
             if let LinkKind::Inbound(link) = link_kind {
-                let clock = &tick.node.clock;
-                let reading = clock.reading(tick.node.now().mono, wall_us());
-                let pong = Message::Pong { nonce, reading: Some(reading) };
-                tick.shell.outboxes.respond(link, &pong, clock.latest());
+                let reading = tick.node.clock.reading(tick.node.now().mono, wall_us());
+                tick.shell.respond(link, &Message::Pong { nonce, reading: Some(reading) });
             }
         }
         _ => {}
