@@ -177,7 +177,7 @@ impl Link {
         message.encode_head(&mut queue.head);
         let total_bytes = queue.head.len() + message.tail().len();
         let queued_bytes = queue.bytes();
-        if queued_bytes > 0 && queued_bytes + total_bytes.min(COUNTED_BYTES_PER_MESSAGE_MAX) > QUEUE_BYTES_MAX
+        if queued_bytes > 0 && queued_bytes + counted_bytes(total_bytes) > QUEUE_BYTES_MAX
             || !queue.frame_writer.is_within_limit(total_bytes)
         {
             self.statistics.count_dropped_message();
@@ -334,18 +334,11 @@ impl Queue {
             if self.started_messages.is_empty() {
                 return;
             }
-            let Queue {
-                started_messages,
-                frame_writer,
-                send_buffer,
-                chunk_timestamp,
-                large_message_bytes,
-                ..
-            } = self;
-            started_messages.retain_mut(|message| {
-                let is_last = frame_writer.write_chunk(message, *chunk_timestamp, send_buffer);
+            self.started_messages.retain_mut(|message| {
+                let is_last =
+                    self.frame_writer.write_chunk(message, self.chunk_timestamp, &mut self.send_buffer);
                 if is_last {
-                    *large_message_bytes -= counted_bytes(message.total_bytes());
+                    self.large_message_bytes -= counted_bytes(message.total_bytes());
                 }
                 !is_last
             });

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gyre_cluster::coordinator::{CompletionTag, Shell as _};
-use gyre_cluster::message::Message;
+use gyre_cluster::message::{Message, Reason};
 use gyre_cluster::node::NodeId;
 use gyre_storage::{
     Batch, Body, Cell, KeyRef, REPEATED_NAME_BYTES_MAX, Row, StorageError, Store, UnixMillis, Version,
@@ -128,11 +128,20 @@ pub async fn with_progress_reports<T>(
     }
 }
 
-/// Returns a function that tells whether `store` has committed anything since the previous call. Any commit
+/// Awaits `future`, and reports progress for `tag` whenever the store has committed anything. Any commit
 /// counts as progress, because it shows that the store is still working.
-fn commit_detector(store: &Store) -> impl FnMut() -> bool {
+async fn with_commit_progress<F: Future>(worker: &Rc<Worker>, tag: CompletionTag, future: F) -> F::Output {
+    let store = &worker.node().store;
     let mut previous_commits = store.commits();
-    move || std::mem::replace(&mut previous_commits, store.commits()) != previous_commits
+    let has_progress = || std::mem::replace(&mut previous_commits, store.commits()) != previous_commits;
+    with_progress_reports(worker, tag, has_progress, future).await
+}
+
+/// Logs a failed commit, announces the store's new state, and returns the reason for the coordinator.
+fn report_failure(worker: &Worker, error: &StorageError) -> Reason {
+    maintenance::log_error(error, "commit");
+    maintenance::announce_state(worker.node());
+    failure_reason(error)
 }
 
 /// Stores `row` after the large rows queued before it, and reports the result to the coordinator.
@@ -141,35 +150,21 @@ pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
     let (completion, hash, timestamp) =
         (row.completion, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
     let node = worker.node();
-    let guard =
-        with_progress_reports(&worker, completion, commit_detector(&node.store), node.large_row_lock.lock())
-            .await;
+    let guard = with_commit_progress(&worker, completion, node.large_row_lock.lock()).await;
     if let CompletionTag::Op(request) = completion {
         let store_time = time_to_store(row.value.len());
         worker.step(|tick| tick.core.extend_deadline(request, tick.now.mono + store_time));
     }
     let keys_with_waiters = node.wait_queues.keys_with_waiters(std::iter::once(hash));
-    let result = with_progress_reports(
-        &worker,
-        completion,
-        commit_detector(&node.store),
-        blocking(move || row.commit(&store)),
-    )
-    .await;
+    let result = with_commit_progress(&worker, completion, blocking(move || row.commit(&store))).await;
     node.wait_queues.wake_after_commit(&node.store, worker.now().wall, keys_with_waiters);
     drop(guard);
-    if let Err(error) = &result {
-        maintenance::log_error(error, "commit");
-        maintenance::announce_state(worker.node());
-    }
+    let result = result.map_err(|error| report_failure(&worker, &error));
     worker.step(|tick| match result {
         Ok(()) if tick.node.store.may_have_newer_rmw(hash, timestamp) => {
             tick.core.on_applied_superseded(tick.shell, tick.now, completion);
         }
-        result => {
-            let store_result = result.map_err(|error| failure_reason(&error));
-            tick.core.on_applied(tick.shell, tick.now, completion, store_result);
-        }
+        result => tick.core.on_applied(tick.shell, tick.now, completion, result),
     });
 }
 
@@ -182,20 +177,9 @@ pub async fn commit_transaction_log_entry(worker: Rc<Worker>, completion: Comple
         let _guard = worker.node().large_row_lock.lock().await;
         blocking(move || store.commit_with_backpressure(&mut batch)).await
     };
-    let result =
-        with_progress_reports(&worker, completion, commit_detector(&worker.node().store), commit).await;
-    if let Err(error) = &result {
-        maintenance::log_error(error, "commit");
-        maintenance::announce_state(worker.node());
-    }
-    worker.step(|tick| {
-        tick.core.on_applied(
-            tick.shell,
-            tick.now,
-            completion,
-            result.map_err(|error| failure_reason(&error)),
-        );
-    });
+    let result = with_commit_progress(&worker, completion, commit).await;
+    let result = result.map_err(|error| report_failure(&worker, &error));
+    worker.step(|tick| tick.core.on_applied(tick.shell, tick.now, completion, result));
 }
 
 #[cfg(test)]

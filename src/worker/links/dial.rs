@@ -45,6 +45,11 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
     let mut last_error = String::new();
     // If `target` is a seed: the ID of the node at the seed's address, once a handshake has revealed it.
     let mut seed_node = None;
+    let report_seed_event = |event| {
+        if let (&DialTarget::Seed(seed_index), Some(plane)) = (&target, worker.control_plane()) {
+            plane.handle(ControlInput::Seed { seed_index, event });
+        }
+    };
     if matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped() {
         // Delay dialing the seed, so that the tasks that dial members connect first. The members' stored
         // addresses are most likely still valid.
@@ -71,9 +76,7 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                 Ok(()) => (retry_delay, last_error) = (RETRY_DELAY_MIN, String::new()),
                 Err(ConnectError::AlreadyConnected(id)) => seed_node = Some(id),
                 Err(ConnectError::Handshake(HandshakeError::SelfConnection)) => {
-                    if let (DialTarget::Seed(seed_index), Some(plane)) = (target, worker.control_plane()) {
-                        plane.handle(ControlInput::Seed { seed_index, event: SeedEvent::IsSelf });
-                    }
+                    report_seed_event(SeedEvent::IsSelf);
                     return;
                 }
                 Err(error) => {
@@ -81,13 +84,7 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                     let text = error.to_string();
                     if text != last_error {
                         tracing::info!(address, error = %text, "cannot connect to a peer yet, retrying");
-                        if let (DialTarget::Seed(seed_index), Some(plane)) = (&target, worker.control_plane())
-                        {
-                            plane.handle(ControlInput::Seed {
-                                seed_index: *seed_index,
-                                event: SeedEvent::Failed(text.clone()),
-                            });
-                        }
+                        report_seed_event(SeedEvent::Failed(text.clone()));
                         last_error = text;
                     }
                 }
