@@ -532,11 +532,6 @@ impl std::fmt::Debug for Record {
     }
 }
 
-fn put_version(out: &mut Vec<u8>, version: Version) {
-    out.extend_from_slice(&version.hlc.0.to_le_bytes());
-    out.extend_from_slice(&version.node.to_le_bytes());
-}
-
 fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(offset..offset + 8)?.try_into().ok()?))
 }

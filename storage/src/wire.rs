@@ -146,6 +146,19 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
+/// Appends `value` in the format that [`Reader::u64`] reads.
+#[inline]
+pub fn put_u64(out: &mut Vec<u8>, value: u64) {
+    out.extend_from_slice(&value.to_le_bytes());
+}
+
+/// Appends `version` in the format that [`Reader::version`] reads.
+#[inline]
+pub fn put_version(out: &mut Vec<u8>, version: Version) {
+    put_u64(out, version.hlc.0);
+    put_u64(out, version.node);
+}
+
 /// Appends an item count. Panics if the count exceeds 65,535, but all callers enforce lower limits.
 pub fn put_count(out: &mut Vec<u8>, count: usize) {
     let count = u16::try_from(count).expect("callers limit the length of lists and strings");

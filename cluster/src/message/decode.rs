@@ -149,7 +149,7 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
             let (read, write) = (read_consistency(reader)?, read_level(reader)?);
             let levels = Levels { read, write: write.consistency, quorum_mode: write.quorum_mode };
             let key = read_key(reader)?;
-            let rmw = Rmw::decode(reader.take_remaining()).map_err(|_| Malformed)?;
+            let rmw = Rmw::decode(reader.take_remaining())?;
             Message::Rmw { request, key, deadline, requested_at, former_primary, may_fail_over, levels, rmw }
         }
         kind::RMW_RESULT => Message::RmwResult {
@@ -273,8 +273,8 @@ fn read_hint_targets<'a>(reader: &mut Reader<'a>) -> Result<HintTargets<'a>, Mal
 
 fn read_rmw_result(reader: &mut Reader<'_>) -> Result<Result<RmwReply, RmwError>, Malformed> {
     match reader.u8()? {
-        0 => RmwReply::decode(reader.take_remaining()).map(Ok).map_err(|_| Malformed),
-        1 => RmwError::from_code(reader.u8()?).map(Err).map_err(|_| Malformed),
+        0 => RmwReply::decode(reader.take_remaining()).map(Ok),
+        1 => RmwError::from_code(reader.u8()?).map(Err),
         _ => Err(Malformed),
     }
 }

@@ -2,15 +2,13 @@
 //! which holds its potentially large data. The two are separate so that a sender can transmit the tail
 //! without copying it.
 
-use gyre_storage::{
-    Body, Cell, KeyChange, KeyCount, KeyRef, LiveKey, Projection, Row, StringEncoding, Version,
-};
+use gyre_storage::{Body, Cell, KeyChange, KeyCount, KeyRef, LiveKey, Projection, Row, StringEncoding};
 
 use super::{
     CasMode, DigestScope, HintTargets, Message, Reason, RequestId, ScanRange, flag, kind, projection, reason,
 };
 use crate::level::{Level, QuorumMode};
-use crate::wire;
+use crate::wire::{self, put_u64, put_version};
 
 impl Message<'_> {
     /// Appends the message without its [`tail`](Message::tail) to `out`.
@@ -145,7 +143,7 @@ impl Message<'_> {
             Message::Closing => out.push(kind::CLOSING),
             Message::InProgress { request } => put_header(out, kind::IN_PROGRESS, *request),
             Message::Failed { request, reason } => put_failed(out, *request, *reason),
-            Message::Scan { request, range } => put_scan(out, kind::SCAN, *request, range),
+            Message::Scan { request, range } => put_scan(out, *request, range),
             Message::Count { request, slots } => {
                 put_header(out, kind::COUNT, *request);
                 out.extend_from_slice(&slots.to_bytes());
@@ -307,8 +305,8 @@ fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
     out.extend_from_slice(&[code, needed, count]);
 }
 
-fn put_scan(out: &mut Vec<u8>, kind: u8, request: RequestId, range: &ScanRange) {
-    put_header(out, kind, request);
+fn put_scan(out: &mut Vec<u8>, request: RequestId, range: &ScanRange) {
+    put_header(out, kind::SCAN, request);
     out.push(range.db);
     put_u64(out, range.from);
     put_u64(out, range.end);
@@ -354,13 +352,4 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 /// fewer than 2^30 bytes.
 fn length_field(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
-}
-
-fn put_version(out: &mut Vec<u8>, version: Version) {
-    put_u64(out, version.hlc.0);
-    put_u64(out, version.node);
-}
-
-fn put_u64(out: &mut Vec<u8>, value: u64) {
-    out.extend_from_slice(&value.to_le_bytes());
 }

@@ -17,7 +17,7 @@
 //! ballot  = round u32 | node u64
 //! ```
 
-use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Version};
+use gyre_storage::{Hlc, KeyRef, Record, SLOTS};
 
 use super::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord, Vote};
 use super::{Intent, TransactionId, TransactionMembers, TransactionPart};
@@ -25,7 +25,7 @@ use crate::key::KeyBuf;
 use crate::level::QuorumMode;
 use crate::node::NodeId;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
-use crate::wire::{Malformed, Reader, put_count, put_length_prefixed, put_option};
+use crate::wire::{Malformed, Reader, put_count, put_length_prefixed, put_option, put_u64, put_version};
 
 /// An initial buffer capacity that is enough for a short key and value.
 const TYPICAL_PART_BYTES: usize = 128;
@@ -41,9 +41,8 @@ impl Intent {
     /// Like [`Intent::encode`], but encodes the given `parts` instead of `self.parts`.
     pub(crate) fn encode_with<'a>(&self, parts: impl Iterator<Item = &'a TransactionPart>) -> Vec<u8> {
         let mut out = Vec::with_capacity(TYPICAL_PART_BYTES * (parts.size_hint().0 + 2));
-        for number in [self.id.0.hlc.0, self.id.0.node, self.started_at.0] {
-            out.extend_from_slice(&number.to_le_bytes());
-        }
+        put_version(&mut out, self.id.0);
+        put_u64(&mut out, self.started_at.0);
         out.extend_from_slice(&self.total_bytes.to_le_bytes());
         out.push(u8::from(self.quorum_mode == QuorumMode::Strict));
         put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
@@ -62,7 +61,7 @@ impl Intent {
     /// [`Malformed`] if `bytes` are not an encoded intent.
     pub fn decode(bytes: &[u8]) -> Result<Intent, Malformed> {
         let mut reader = Reader::new(bytes);
-        let id = TransactionId(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? });
+        let id = TransactionId(reader.version()?);
         let (started_at, total_bytes) = (Hlc(reader.u64()?), reader.u32()?);
         let quorum_mode = if reader.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
         let members = reader.option(TransactionMembers::read)?;
@@ -195,6 +194,7 @@ fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
 
 #[cfg(test)]
 mod tests {
+    use gyre_storage::Version;
     use proptest::prelude::*;
 
     use super::*;

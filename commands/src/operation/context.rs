@@ -19,7 +19,8 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use gyre_storage::key::murmur3_128;
 use gyre_storage::siblings::VersionVector;
-use gyre_storage::{Hlc, KeyRef, Record, Version};
+use gyre_storage::wire::{Reader, put_version};
+use gyre_storage::{KeyRef, Record, Version};
 
 const FORMAT: u8 = 1;
 /// The size of a token's header, which consists of the format byte, the key tag and the checksum.
@@ -65,8 +66,7 @@ impl CausalContext {
     /// Appends the encoded context to `out`. Unlike a token, this encoding has no header, so it is not tied
     /// to a key or a cluster.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.base.hlc.0.to_le_bytes());
-        out.extend_from_slice(&self.base.node.to_le_bytes());
+        put_version(out, self.base);
         self.seen_writes.encode(out);
     }
 
@@ -76,10 +76,9 @@ impl CausalContext {
         if bytes.is_empty() {
             return Ok(CausalContext::default());
         }
-        let (hlc, remaining) = bytes.split_first_chunk::<8>().ok_or(BadContext::Corrupt)?;
-        let (node, remaining) = remaining.split_first_chunk::<8>().ok_or(BadContext::Corrupt)?;
-        let base = Version { hlc: Hlc(u64::from_le_bytes(*hlc)), node: u64::from_le_bytes(*node) };
-        match VersionVector::decode(remaining) {
+        let mut reader = Reader::new(bytes);
+        let base = reader.version().map_err(|_| BadContext::Corrupt)?;
+        match VersionVector::decode(reader.take_remaining()) {
             Ok((seen_writes, [])) => Ok(CausalContext { base, seen_writes }),
             _ => Err(BadContext::Corrupt),
         }
@@ -144,6 +143,7 @@ fn checksum(cluster_id: u128, tag: u32, context: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use gyre_storage::Hlc;
     use gyre_storage::siblings::Dot;
     use proptest::prelude::*;
 

@@ -5,7 +5,7 @@
 //! input. A decoded [`Rmw`] borrows from the input, whereas a decoded [`RmwReply`] owns a copy of its
 //! contents.
 
-use gyre_storage::wire::{Malformed, Reader, put_length_prefixed};
+use gyre_storage::wire::{Malformed, Reader, put_length_prefixed, put_version};
 use gyre_storage::{StringEncoding, UnixMillis};
 
 use super::context::CausalContext;
@@ -44,8 +44,8 @@ impl<'a> Rmw<'a> {
                 out.extend_from_slice(value);
             }
             Rmw::SetIfVersion { version, value, expiry } => {
-                put_tagged(out, SET_IF_VERSION, &version.hlc.0.to_le_bytes());
-                out.extend_from_slice(&version.node.to_le_bytes());
+                out.push(SET_IF_VERSION);
+                put_version(out, version);
                 put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
                 out.extend_from_slice(value);
             }
@@ -72,8 +72,8 @@ impl<'a> Rmw<'a> {
             Rmw::AddFloat { delta } => put_tagged(out, ADD_FLOAT, delta),
             Rmw::Delete => out.push(DELETE),
             Rmw::DeleteIfVersion { version } => {
-                put_tagged(out, DELETE_IF_VERSION, &version.hlc.0.to_le_bytes());
-                out.extend_from_slice(&version.node.to_le_bytes());
+                out.push(DELETE_IF_VERSION);
+                put_version(out, version);
             }
             Rmw::DeleteIfEqual { value } => put_tagged(out, DELETE_IF_EQUAL, value),
             Rmw::Expire { at, condition } => {

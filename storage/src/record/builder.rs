@@ -6,11 +6,12 @@ use std::sync::Arc;
 use super::siblings::{StagedSiblingCell, put_cells, retained_cells};
 use super::{
     COUNTER_BYTES, CounterCell, ENCODING_SHIFT, EXPIRY_FLAG, HEADER_BYTES, REGISTER_FLAG, Record, Register,
-    SIBLINGS_FLAG, TOMBSTONE_FLAG, put_version,
+    SIBLINGS_FLAG, TOMBSTONE_FLAG,
 };
 use crate::elements::{ElementId, Elements};
 use crate::row::{Body, Cell, Row, StringEncoding};
 use crate::version::Version;
+use crate::wire::put_version;
 
 /// Collects rows of one key, in any order, keeping the newest row of each cell.
 #[derive(Default)]

@@ -11,9 +11,10 @@
 //! `omitted kinds` is a bit mask with one bit per [`ElementKind`]. A bit is set if the key has elements of
 //! that kind that the record leaves out.
 
-use super::{ELEMENTS_MARKER, Record, put_version, version_at};
+use super::{ELEMENTS_MARKER, Record, version_at};
 use crate::elements::{ElementId, ElementKind, Elements, take_content};
 use crate::varint;
+use crate::wire::put_version;
 
 /// Length of the fixed-size fields of an encoded element: its ID and its version.
 const FIXED_BYTES: usize = 1 + 16 + 16;

@@ -34,9 +34,10 @@
 
 use std::borrow::Cow;
 
-use super::{MalformedRecord, Record, Register, SIBLINGS_FLAG, ValueView, put_version, u64_at, version_at};
+use super::{MalformedRecord, Record, Register, SIBLINGS_FLAG, ValueView, u64_at, version_at};
 use crate::siblings::{Dot, NO_CONTEXT_ACTOR, SiblingSet};
 use crate::version::{Hlc, UnixMillis, Version};
+use crate::wire::put_version;
 
 /// Maximum number of sibling cells in a record. A record needs several cells only for actors whose writes are
 /// concurrent with each other.

@@ -3,7 +3,7 @@
 use super::Record;
 use crate::elements::Elements;
 use crate::key::Projection;
-use crate::varint;
+use crate::wire::{Reader, put_length_prefixed};
 
 impl Record {
     /// Encodes a *summary*: a record without the collection's elements, but with the same digest, newest
@@ -13,8 +13,7 @@ impl Record {
             return None;
         }
         let (projection, mut out) = (self.clone().project(Projection::NO_ELEMENTS), Vec::new());
-        varint::put(&mut out, projection.encoded().len() as u64);
-        out.extend_from_slice(projection.encoded());
+        put_length_prefixed(&mut out, projection.encoded());
         self.elements().unwrap_or(&Elements::default()).put_totals(&mut out);
         Some(out)
     }
@@ -22,10 +21,10 @@ impl Record {
     /// Decodes a summary, which must not be stored, merged or iterated. Returns `None` if `bytes` is
     /// malformed.
     pub fn decode_summary(bytes: &[u8]) -> Option<Record> {
-        let (length, bytes) = varint::take(bytes)?;
-        let (projection, totals) = bytes.split_at_checked(usize::try_from(length).ok()?)?;
-        let projection = Record::decode(projection).ok()?;
-        let elements = projection.elements().cloned().unwrap_or_default().with_totals(totals)?;
+        let mut reader = Reader::new(bytes);
+        let projection = Record::decode(reader.length_prefixed().ok()?).ok()?;
+        let elements =
+            projection.elements().cloned().unwrap_or_default().with_totals(reader.take_remaining())?;
         Some(projection.with_elements(elements))
     }
 
