@@ -102,7 +102,7 @@ pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<R
         Rmw::Expire { at, condition } if !expiry::is_satisfied(condition, current_expiry, at) => {
             RmwEffect::reply_only(RmwReply::Integer(0))
         }
-        Rmw::Expire { at, .. } if at <= now => RmwEffect::write(NewRow::tombstone(), RmwReply::Integer(1)),
+        Rmw::Expire { at, .. } if at <= now => super::set::delete_if(true),
         Rmw::Expire { at, .. } => RmwEffect::write(expiry::expiry_row(Some(at)), RmwReply::Integer(1)),
         Rmw::Persist if current_expiry.is_none() => RmwEffect::reply_only(RmwReply::Integer(0)),
         Rmw::Persist => RmwEffect::write(expiry::expiry_row(None), RmwReply::Integer(1)),

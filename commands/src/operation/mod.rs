@@ -40,7 +40,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use gyre_storage::siblings::Dot;
-use gyre_storage::{Body, Cell, KeyRef, Patch, Record, Row, StringEncoding, UnixMillis, ValueView, Version};
+use gyre_storage::{Body, Cell, KeyRef, Patch, Record, Row, StringEncoding, UnixMillis, Version};
 
 use edit::StringEditor;
 
@@ -450,12 +450,8 @@ struct LiveValue<'a> {
 
 impl<'a> LiveValue<'a> {
     fn from_record(record: &'a Record, now: UnixMillis) -> Option<LiveValue<'a>> {
-        let value = match record.view(now)? {
-            ValueView::Bytes(bytes) => Cow::Borrowed(bytes),
-            ValueView::Integer(number) => Cow::Owned(number.to_string().into_bytes()),
-            // The `elements` module handles collections.
-            ValueView::Elements(_) => return None,
-        };
+        // A collection has no text. The `elements` module handles collections.
+        let value = record.view(now)?.text()?;
         let (encoding, expiry) = (record.encoding(now), record.expiry(now));
         Some(LiveValue { value, encoding, expiry, has_siblings: record.has_siblings() })
     }
@@ -485,49 +481,41 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
         return elements::apply(rmw, record, now);
     }
     let editor = || StringEditor::new(record, now);
-    let live_value = match *rmw {
-        Rmw::Append { value, bytes_max } => {
-            return edit::append(&editor().always_writing(), value, bytes_max);
-        }
-        Rmw::SetRange { offset, value, bytes_max } => {
-            return edit::set_range(&editor().always_writing(), offset, value, bytes_max);
-        }
-        Rmw::SetBit { offset, bit } => return edit::set_bit(&editor(), offset, bit),
-        Rmw::BitField { subcommands } => {
-            return bitfield::run(&editor(), &bitfield::decode_subcommands(subcommands).unwrap_or_default());
-        }
-        _ => LiveValue::from_record(record, now),
-    };
+    let live_value = || LiveValue::from_record(record, now);
     match *rmw {
+        Rmw::Append { value, bytes_max } => edit::append(&editor().always_writing(), value, bytes_max),
+        Rmw::SetRange { offset, value, bytes_max } => {
+            edit::set_range(&editor().always_writing(), offset, value, bytes_max)
+        }
+        Rmw::SetBit { offset, bit } => edit::set_bit(&editor(), offset, bit),
+        Rmw::BitField { subcommands } => {
+            bitfield::run(&editor(), &bitfield::decode_subcommands(subcommands).unwrap_or_default())
+        }
         Rmw::Set { value, encoding, condition, expiry, get } => {
-            Ok(set::set(live_value.as_ref(), now, (value, encoding), condition, expiry, get))
+            Ok(set::set(live_value().as_ref(), now, (value, encoding), condition, expiry, get))
         }
         Rmw::SetIfVersion { version, value, expiry } => {
-            let is_unchanged = live_value.is_some() && record.newest_version() <= version;
+            let is_unchanged = live_value().is_some() && record.newest_version() <= version;
             Ok(set::set_if(is_unchanged, now, value, expiry))
         }
-        Rmw::GetDelete => Ok(set::get_delete(live_value)),
-        Rmw::GetExpire { expiry } => Ok(expiry::getex(live_value, now, expiry)),
-        Rmw::Add { .. }
-        | Rmw::Append { .. }
-        | Rmw::SetRange { .. }
-        | Rmw::SetBit { .. }
-        | Rmw::BitField { .. }
-        | Rmw::Chain { .. }
-        | Rmw::Collection { .. } => unreachable!("handled by an earlier return, or by `rmw::apply`"),
+        Rmw::GetDelete => Ok(set::get_delete(live_value())),
+        Rmw::GetExpire { expiry } => Ok(expiry::getex(live_value(), now, expiry)),
+        Rmw::Add { .. } | Rmw::Chain { .. } | Rmw::Collection { .. } => {
+            unreachable!("handled by `rmw::apply`")
+        }
         Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {
             unreachable!("an RMW with a context must use apply_in_context")
         }
-        Rmw::AddFloat { delta } => counter::add_float(live_value.as_ref(), now, delta),
-        Rmw::Delete => Ok(set::delete_if(live_value.is_some())),
+        Rmw::AddFloat { delta } => counter::add_float(live_value().as_ref(), now, delta),
+        Rmw::Delete => Ok(set::delete_if(live_value().is_some())),
         Rmw::DeleteIfVersion { version } => {
-            Ok(set::delete_if(live_value.is_some() && record.newest_version() <= version))
+            Ok(set::delete_if(live_value().is_some() && record.newest_version() <= version))
         }
         Rmw::DeleteIfEqual { value } => {
-            Ok(set::delete_if(live_value.is_some_and(|live_value| live_value.value.as_ref() == value)))
+            Ok(set::delete_if(live_value().is_some_and(|live_value| live_value.value.as_ref() == value)))
         }
-        Rmw::Expire { at, condition } => Ok(expiry::expire(live_value, now, at, condition)),
-        Rmw::Persist => Ok(expiry::persist(live_value, now)),
+        Rmw::Expire { at, condition } => Ok(expiry::expire(live_value(), now, at, condition)),
+        Rmw::Persist => Ok(expiry::persist(live_value(), now)),
     }
 }
 

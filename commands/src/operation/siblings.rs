@@ -44,8 +44,7 @@ pub(super) fn set(
     if expiry.is_none_or(|at| at > now) {
         merge.set.put(Sibling::new(dot, expiry, value));
     }
-    let (row, sibling_count_alert) = merge.into_row(dot);
-    Ok(RmwEffect { row: Some(row), reply: RmwReply::Done, sibling_count_alert })
+    Ok(merge.into_effect(dot, RmwReply::Done))
 }
 
 /// VC.DEL: replies with the number of siblings deleted. Writes a row only if the context covers a stored
@@ -70,8 +69,7 @@ pub(super) fn delete(
         return Ok(RmwEffect::reply_only(reply));
     }
     merge.discard_covered();
-    let (row, sibling_count_alert) = merge.into_row(dot);
-    Ok(RmwEffect { row: Some(row), reply, sibling_count_alert })
+    Ok(merge.into_effect(dot, reply))
 }
 
 /// See [`super::newest_version_in_context`].
@@ -127,7 +125,7 @@ impl<'a> SiblingMerge<'a> {
     }
 
     /// Enforces the limits on siblings and actors, and builds the row to write.
-    fn into_row(mut self, dot: Dot) -> (NewRow, Option<SiblingAlert>) {
+    fn into_effect(mut self, dot: Dot, reply: RmwReply) -> RmwEffect {
         let sibling_count_alert = self.enforce_limits();
         if self.set.version_vector().len() > ACTORS_REBASE_THRESHOLD {
             self.base = Version { hlc: Hlc(dot.timestamp), node: 0 };
@@ -136,7 +134,8 @@ impl<'a> SiblingMerge<'a> {
         let mut set = Vec::new();
         self.set.encode(&mut set);
         let body = NewBody::Siblings { base: self.base, set };
-        (NewRow { cell: Cell::Siblings { actor: dot.actor }, body, expiry: None }, sibling_count_alert)
+        let row = NewRow { cell: Cell::Siblings { actor: dot.actor }, body, expiry: None };
+        RmwEffect { row: Some(row), reply, sibling_count_alert }
     }
 
     /// Keeps only the newest sibling if a limit is exceeded. Returns an alert in that case, or if the number
