@@ -124,6 +124,7 @@ pub(crate) struct FillLease {
     started_if_idle: Option<u64>,
 }
 
+#[derive(Default)]
 struct Stripe {
     table: HashTable<Entry>,
     bytes: usize,
@@ -141,17 +142,7 @@ struct Stripe {
 impl RowCache {
     /// Creates a cache of about `bytes_max` bytes for a store that has no version above `initial_mark`.
     pub(crate) fn new(bytes_max: usize, initial_mark: Version) -> RowCache {
-        let new_stripe = || {
-            Mutex::new(Stripe {
-                table: HashTable::new(),
-                bytes: 0,
-                bytes_max: bytes_max / STRIPES,
-                elements_bytes: 0,
-                hand: 0,
-                hits: 0,
-                misses: 0,
-            })
-        };
+        let new_stripe = || Mutex::new(Stripe { bytes_max: bytes_max / STRIPES, ..Stripe::default() });
         RowCache {
             stripes: std::iter::repeat_with(new_stripe).take(STRIPES).collect(),
             groups: std::iter::repeat_with(|| Group::new(initial_mark))
@@ -538,15 +529,14 @@ impl Stripe {
 
     /// Evicts each entry that holds a collection and has not been looked up since the previous call.
     fn evict_collections(&mut self) {
-        let (mut bytes, mut elements_bytes) = (0, 0);
         self.table.retain(|entry| {
             let is_retained = entry.collection.is_none() || std::mem::take(&mut entry.is_visited);
             if !is_retained {
-                (bytes, elements_bytes) = (bytes + entry.size(), elements_bytes + entry.elements_bytes());
+                self.bytes -= entry.size();
+                self.elements_bytes -= entry.elements_bytes();
             }
             is_retained
         });
-        (self.bytes, self.elements_bytes) = (self.bytes - bytes, self.elements_bytes - elements_bytes);
     }
 
     fn apply_sweep(&mut self, hash: u64, tombstone: &Row<'_>) -> bool {
