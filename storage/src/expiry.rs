@@ -68,8 +68,8 @@ pub(crate) fn due_entries(
     Ok((entries, last_index_key))
 }
 
-/// Appends to `out` the key under which `entry` is stored in the expiry index.
-pub(crate) fn put_index_key(out: &mut Vec<u8>, entry: &DueEntry) {
+/// Returns the key under which `entry` is stored in the expiry index.
+pub(crate) fn index_key(entry: &DueEntry) -> Vec<u8> {
     let key = KeyRef::new(entry.db, &entry.key);
     // The index key does not include the row's body, so any body will do.
     let row = Row {
@@ -79,5 +79,7 @@ pub(crate) fn put_index_key(out: &mut Vec<u8>, entry: &DueEntry) {
         expiry: Some(entry.expiry),
         body: Body::Tombstone,
     };
-    put_expiry_key(out, entry.expiry, &row);
+    let mut out = Vec::new();
+    put_expiry_key(&mut out, entry.expiry, &row);
+    out
 }

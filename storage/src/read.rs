@@ -138,7 +138,7 @@ impl RecordAssembler {
             }
             (Cell::Element { id }, body) => {
                 self.element_count += 1;
-                self.builder.add_element(id, key.version, body.bytes());
+                self.builder.elements_mut().put(id, key.version, body.bytes());
             }
             (Cell::Register, body) => {
                 let register = Register::new(key.version, value.expiry, body);

@@ -268,11 +268,7 @@ impl Record {
     /// Replaces the record's elements. All of `elements` must be newer than the register.
     #[must_use]
     pub(crate) fn with_elements(self, elements: Elements) -> Record {
-        let collection = |elements| Arc::new(Collection::from(elements));
-        Record {
-            head: self.head,
-            elements: Some(elements).filter(|elements| !elements.is_empty()).map(collection),
-        }
+        self.with_collection((!elements.is_empty()).then(|| Arc::new(Collection::from(elements))))
     }
 
     /// The reference-counted pointer to the elements, through which another record can share them.
@@ -300,10 +296,7 @@ impl Record {
 
     /// Decodes a record, validating everything that the accessors rely on.
     pub fn decode(bytes: &[u8]) -> Result<Record, MalformedRecord> {
-        if bytes.is_empty() {
-            return Ok(Record::ABSENT);
-        }
-        let flags = *bytes.first().ok_or(MalformedRecord)?;
+        let Some(&flags) = bytes.first() else { return Ok(Record::ABSENT) };
         if flags == ELEMENTS_MARKER {
             return decode_elements(bytes).ok_or(MalformedRecord);
         }

@@ -318,16 +318,7 @@ impl Store {
             }
             (Lookup::Miss(_), _) if self.large_keys.lock().contains_key(&key.hash64()) => return Ok(None),
             (Lookup::Miss(lease), _) => {
-                let read = || {
-                    read::read_key(
-                        self.engine.as_ref(),
-                        key,
-                        tier,
-                        strings,
-                        self.large_collection_threshold,
-                        &self.assembly_lock,
-                    )
-                };
+                let read = || self.read_from_engine(key, tier, strings);
                 let assembler = if tier == Tier::Memory { self.miss_backoff.attempt(read) } else { read() };
                 let Some(assembler) = assembler? else {
                     if tier == Tier::Disk {
@@ -343,6 +334,17 @@ impl Store {
             }
         };
         Ok(Some(self.apply_visibility(key, record)))
+    }
+
+    /// Reads `key` with [`read::read_key`], bypassing the row cache.
+    fn read_from_engine(
+        &self,
+        key: KeyRef<'_>,
+        tier: Tier,
+        strings: IncludeStrings,
+    ) -> Result<Option<read::RecordAssembler>, StorageError> {
+        let threshold = self.large_collection_threshold;
+        read::read_key(self.engine.as_ref(), key, tier, strings, threshold, &self.assembly_lock)
     }
 
     /// Fails if the prefixes `from..end` overlap an incomplete slot. Call it after reading that range.

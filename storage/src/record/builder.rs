@@ -8,7 +8,7 @@ use super::{
     COUNTER_BYTES, CounterCell, ENCODING_SHIFT, EXPIRY_FLAG, HEADER_BYTES, REGISTER_FLAG, Record, Register,
     SIBLINGS_FLAG, TOMBSTONE_FLAG,
 };
-use crate::elements::{ElementId, Elements};
+use crate::elements::Elements;
 use crate::row::{Body, Cell, Row, StringEncoding};
 use crate::version::Version;
 use crate::wire::put_version;
@@ -90,10 +90,6 @@ impl<'a> RecordBuilder<'a> {
         if self.register.is_none_or(|existing| existing.is_superseded_by(&register)) {
             self.register = Some(register);
         }
-    }
-
-    pub(crate) fn add_element(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) {
-        self.elements.put(id, version, content);
     }
 
     pub(crate) fn add_counter(&mut self, cell: CounterCell) {

@@ -1,6 +1,6 @@
 //! Converts records back to rows, and computes which rows another record lacks.
 
-use super::{Record, SiblingCell};
+use super::{CounterCell, Record, SiblingCell};
 use crate::elements::{ElementId, Elements, Patch};
 use crate::key::KeyRef;
 use crate::row::{Body, Cell, Row};
@@ -26,27 +26,17 @@ impl Record {
             expiry: r.expiry,
             body: r.value.map_or(Body::Tombstone, |value| Body::string(value, r.encoding)),
         });
-        let counters = self.counters().map(move |cell| Row {
-            key,
-            cell: Cell::Counter { actor: cell.actor },
-            version: cell.version,
-            expiry: None,
-            body: Body::Counter { base: cell.base, sum: cell.sum },
+        // Only a register row has an expiry.
+        let row = move |cell, version, body| Row { key, cell, version, expiry: None, body };
+        let counters = self.counters().map(move |CounterCell { actor, version, base, sum }| {
+            row(Cell::Counter { actor }, version, Body::Counter { base, sum })
         });
-        let siblings = self.all_sibling_cells().map(move |cell| Row {
-            key,
-            cell: Cell::Siblings { actor: cell.actor },
-            version: cell.version,
-            expiry: None,
-            body: Body::Siblings { base: cell.base, set: cell.set },
+        let siblings = self.all_sibling_cells().map(move |SiblingCell { actor, version, base, set }| {
+            row(Cell::Siblings { actor }, version, Body::Siblings { base, set })
         });
         let elements = self.elements().into_iter().flat_map(move |elements| elements.rows_to_compare(other));
-        let elements = elements.map(move |(id, version, content)| Row {
-            key,
-            cell: Cell::Element { id },
-            version,
-            expiry: None,
-            body: content.map_or(Body::Tombstone, Body::Value),
+        let elements = elements.map(move |(id, version, content)| {
+            row(Cell::Element { id }, version, content.map_or(Body::Tombstone, Body::Value))
         });
         register.into_iter().chain(counters).chain(siblings).chain(elements)
     }

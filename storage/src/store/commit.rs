@@ -82,11 +82,11 @@ impl Store {
         let (mut rejected_rows, own_actor) = (self.rejected_rows.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for staged_row in chunks.flatten() {
-            if let Some(ParsedRow { key, row, .. }) = parse_staged_row(&staged_row)
+            if let Some(ParsedRow { row, .. }) = parse_staged_row(&staged_row)
                 && let Cell::Counter { actor } | Cell::Siblings { actor } = row.cell
                 && own_actor.is_some_and(|own_actor| is_same_process(actor, own_actor))
             {
-                rejected_rows.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
+                rejected_rows.push(&Row { key: KeyRef::new(row.key.db, row.key.key), ..row });
             }
         }
     }
@@ -174,7 +174,7 @@ impl Store {
         for chunk in chunks {
             self.prefetch_for_write(chunk.clone().map(|staged_row| staged_row.hash));
             for staged_row in chunk {
-                let Some(ParsedRow { key, row, is_in_parts }) = parse_staged_row(&staged_row) else {
+                let Some(ParsedRow { row, is_in_parts }) = parse_staged_row(&staged_row) else {
                     continue;
                 };
                 if matches!(row.cell, Cell::Register | Cell::Patch) {
@@ -185,7 +185,7 @@ impl Store {
                         staged_row.hash,
                         staged_row.lease,
                         &row,
-                        visibility.flush_version(key.db),
+                        visibility.flush_version(row.key.db),
                     )
                 } else {
                     self.cache.finish(staged_row.hash, staged_row.lease, &row, &visibility, scratch)
@@ -193,9 +193,8 @@ impl Store {
                 if let Some(previous) = expiry_transition.and_then(|transition| transition.before) {
                     self.expiry_log.record_write(&row, previous);
                 }
-                expiry_transitions.extend(
-                    expiry_transition.map(|expiry_transition| (key.slot(), key.db, expiry_transition)),
-                );
+                expiry_transitions
+                    .extend(expiry_transition.map(|transition| (row.key.slot(), row.key.db, transition)));
             }
         }
         // This memory fence gives two guarantees. First, if a concurrent read-modify-write has read its key
@@ -206,8 +205,8 @@ impl Store {
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged_row| {
-            let ParsedRow { key, row, .. } = parse_staged_row(&staged_row)?;
-            Some(KeyChange { db: key.db, key: key.key.to_vec(), version: row.version })
+            let Row { key, version, .. } = parse_staged_row(&staged_row)?.row;
+            Some(KeyChange { db: key.db, key: key.key.to_vec(), version })
         }));
         self.key_counts.apply(&expiry_transitions, &visibility.flush_versions);
     }
@@ -215,8 +214,7 @@ impl Store {
 
 /// A row of a batch, decoded from the form in which it is written to the engine.
 struct ParsedRow<'a> {
-    /// Only the top 32 bits of this key's ring position are set.
-    key: KeyRef<'a>,
+    /// Only the top 32 bits of the key's ring position are set.
     row: Row<'a>,
     /// Whether the value is a long string, which is stored in separate parts instead of in the row.
     is_in_parts: bool,
@@ -227,9 +225,5 @@ fn parse_staged_row<'a>(staged_row: &StagedRow<'a>) -> Option<ParsedRow<'a>> {
     let (decoded_key, value) =
         (decode_row_key(staged_row.key).ok()?, decode_row_value(staged_row.value).ok()?);
     let key = KeyRef::at_position(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
-    Some(ParsedRow {
-        key,
-        row: assemble_row(key, &decoded_key, &value),
-        is_in_parts: value.long_string_len > 0,
-    })
+    Some(ParsedRow { row: assemble_row(key, &decoded_key, &value), is_in_parts: value.long_string_len > 0 })
 }

@@ -10,7 +10,7 @@ use crate::family::Family;
 use crate::hints;
 use crate::incomplete;
 use crate::key::{KeyRef, Projection, Slot};
-use crate::read::{self, IncludeStrings, RecordAssembler};
+use crate::read::{IncludeStrings, RecordAssembler};
 use crate::record::Record;
 use crate::slots::{SlotRange, SlotSet};
 use crate::stats::CorruptionStats;
@@ -110,14 +110,7 @@ impl Store {
         }
         let assembler = match key.projection {
             Projection::Elements(ids) => Some(self.open_large_key_reader(key)?.read_projection(ids)?),
-            _ => read::read_key(
-                self.engine.as_ref(),
-                key,
-                Tier::Disk,
-                IncludeStrings::All,
-                self.large_collection_threshold,
-                &self.assembly_lock,
-            )?,
+            _ => self.read_from_engine(key, Tier::Disk, IncludeStrings::All)?,
         };
         Ok(assembler.map(RecordAssembler::into_record).map(|record| self.apply_visibility(key, record)))
     }

@@ -134,14 +134,11 @@ impl Store {
             if record.elements().is_some_and(has_expiry_of_entry) && record.is_live(UnixMillis(0)) {
                 expired_keys.push((entry.db, entry.key));
             } else {
-                let mut index_key = Vec::new();
-                expiry::put_index_key(&mut index_key, &entry);
-                batch.delete(Family::Expiry, &index_key);
+                batch.delete(Family::Expiry, &expiry::index_key(&entry));
             }
         }
-        if !batch.is_empty() {
-            self.write_unsynced(&mut batch)?;
-        }
+
+        self.write_unsynced(&mut batch)?;
         Ok(expired_keys)
     }
 
@@ -192,15 +189,12 @@ impl Store {
         let (mut batch, mut swept_rows) = (Batch::default(), Vec::with_capacity(entries.len()));
         for entry in entries {
             // Delete the entry first, because sweeping the row may add a new index entry for that row.
-            let mut index_key = Vec::new();
-            expiry::put_index_key(&mut index_key, entry);
-            batch.delete(Family::Expiry, &index_key);
+            batch.delete(Family::Expiry, &expiry::index_key(entry));
             let flush_version = flush_version::for_db(flush_versions, entry.db);
             swept_rows.push(self.sweep_row(entry, now, flush_version, &mut batch)?);
         }
-        if !batch.is_empty() {
-            self.write_unsynced(&mut batch)?;
-        }
+
+        self.write_unsynced(&mut batch)?;
         Ok(swept_rows)
     }
 

@@ -237,8 +237,7 @@ impl Store {
         {
             put_stale_slots(&remaining_stale_slots, &mut hashed.batch);
         }
-        self.check_poison()?;
-        self.engine.write(hashed.batch.encoded(), false).map_err(|error| self.handle_write_error(&error))?;
+        self.write_meta(&mut hashed.batch)?;
         *stale_slots = remaining_stale_slots;
         self.tree.set_roots(hashed.roots);
         self.tree.record_hashed(count_segments(segments) as u64, hashed.keys_scanned);
