@@ -17,23 +17,16 @@ const CORRUPT: Error = Error::Malformed("invalid LZF-compressed string");
 /// grows.
 pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
     let (mut out, mut unread) = (Vec::new(), input);
-    while let Some((&control, remaining_input)) = unread.split_first() {
+    while let Some(&control) = unread.split_off_first() {
         let length_bits = usize::from(control >> 5);
         if length_bits == 0 {
-            let (literal, remaining_input) =
-                remaining_input.split_at_checked(usize::from(control) + 1).ok_or(CORRUPT)?;
+            let literal = unread.split_off(..=usize::from(control)).ok_or(CORRUPT)?;
             out.extend_from_slice(literal);
-            unread = remaining_input;
         } else {
-            let (extra_length, remaining_input) = if length_bits == 7 {
-                remaining_input.split_first().ok_or(CORRUPT)?
-            } else {
-                (&0, remaining_input)
-            };
-            let (offset_low_byte, remaining_input) = remaining_input.split_first().ok_or(CORRUPT)?;
+            let extra_length = if length_bits == 7 { unread.split_off_first().ok_or(CORRUPT)? } else { &0 };
+            let offset_low_byte = unread.split_off_first().ok_or(CORRUPT)?;
             let distance = (usize::from(control & 0x1f) << 8 | usize::from(*offset_low_byte)) + 1;
             copy_back_reference(&mut out, distance, length_bits + usize::from(*extra_length) + 2)?;
-            unread = remaining_input;
         }
         if out.len() as u64 > length {
             return Err(CORRUPT);

@@ -121,13 +121,11 @@ struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], Error> {
-        let (taken, unread) = self.0.split_at_checked(count).ok_or(CORRUPT)?;
-        self.0 = unread;
-        Ok(taken)
+        self.0.split_off(..count).ok_or(CORRUPT)
     }
 
     fn byte(&mut self) -> Result<u8, Error> {
-        self.take(1).map(|byte| byte.first().copied().unwrap_or_default())
+        self.0.split_off_first().copied().ok_or(CORRUPT)
     }
 
     /// Reads a little-endian length of `width` bytes.

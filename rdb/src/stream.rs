@@ -130,13 +130,9 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: EncodingVersion) ->
         skip_idempotency_ids(source)?;
     }
     if version == EncodingVersion::One {
-        let entries_read: Vec<Option<u64>> =
-            stream.groups.iter().map(|group| stream.entry_count_up_to(group.last_id)).collect();
-        stream
-            .groups
-            .iter_mut()
-            .zip(entries_read)
-            .for_each(|(group, entries_read)| group.entries_read = entries_read);
+        let mut groups = std::mem::take(&mut stream.groups);
+        groups.iter_mut().for_each(|group| group.entries_read = stream.entry_count_up_to(group.last_id));
+        stream.groups = groups;
     }
     Ok(stream)
 }

@@ -74,9 +74,7 @@ impl<'a> Reader<'a> {
 
     /// Consumes the next `length` bytes.
     pub fn bytes(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
-        let (bytes, remaining) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
-        self.bytes = remaining;
-        Ok(bytes)
+        self.bytes.split_off(..length).ok_or(Malformed)
     }
 
     /// Reads the output of [`put_length_prefixed`].
