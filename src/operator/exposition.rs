@@ -10,7 +10,7 @@ use gyre_cluster::sweep::SweepStatus;
 use gyre_storage::{HintCounts, StoreStats};
 use prometheus::core::Collector;
 use prometheus::proto::{Bucket, Histogram as HistogramProto, Metric, MetricType};
-use strum::VariantArray;
+use strum::{VariantArray};
 
 use self::families::{MetricFamilies, float, metric_with_labels};
 use crate::client::health::{Health, HealthState};
@@ -247,7 +247,7 @@ fn add_coordinator_metrics(out: &mut MetricFamilies, workers: &[Statistics]) {
     let sum = |value: fn(&Statistics) -> u64| workers.iter().map(value).sum::<u64>();
     let levels = [(Consistency::One, "one"), (Consistency::Quorum, "quorum"), (Consistency::All, "all")];
     let mut outcomes = Vec::new();
-    for class in OperationClass::ALL {
+    for &class in OperationClass::VARIANTS {
         for (level, level_name) in levels {
             let counts = || workers.iter().map(|worker| worker.outcomes(class, level));
             let totals: [(&str, u64); 4] = [

@@ -151,8 +151,7 @@ impl Coordinator {
     }
 
     /// Rejects a request that was routed by an outdated ring.
-    pub(super) fn reject_fenced(&mut self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
-        self.env.statistics.fenced_requests += 1;
+    pub(super) fn reject_fenced(&self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
         if let Some(request) = message.request_id().filter(|request| *request != RequestId::NONE) {
             shell.respond(link, &Message::Failed { request, reason: Reason::Declined });
         }

@@ -6,7 +6,8 @@ use crate::outcome::{Failure, Outcome};
 use crate::rmw::SiblingAlert;
 
 /// The classes into which the statistics divide operations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
 pub enum OperationClass {
     Read,
     /// Blind writes.
@@ -20,17 +21,9 @@ pub enum OperationClass {
 }
 
 impl OperationClass {
-    pub const ALL: [OperationClass; 4] =
-        [OperationClass::Read, OperationClass::Write, OperationClass::Rmw, OperationClass::Admin];
-
     /// The name of the class in metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            OperationClass::Read => "read",
-            OperationClass::Write => "write",
-            OperationClass::Rmw => "rmw",
-            OperationClass::Admin => "admin",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -95,8 +88,6 @@ pub struct Statistics {
     pub fallback_writes: u64,
     /// How often a peer was marked unresponsive because its link had stalled.
     pub times_marked_unresponsive: u64,
-    /// Peer requests rejected because they were routed according to an outdated ring.
-    pub fenced_requests: u64,
     /// Hints that this worker stored, or asked another node to store, at the end of a write because a replica
     /// or its fallback had not acknowledged the row.
     pub hints_for_missing_acks: u64,
