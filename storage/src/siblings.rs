@@ -41,11 +41,6 @@ pub const ACTORS_MAX: usize = 1_024;
 /// Maximum number of siblings in an encoded set. The commands that write siblings enforce a much lower limit.
 pub const ENCODED_SIBLINGS_MAX: usize = 1_024;
 
-/// The error for corrupt or malicious input when a version vector or sibling set is decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("malformed sibling set")]
-pub struct MalformedSiblings;
-
 /// Identifies one write. Dots are ordered by timestamp, so all replicas agree on which of two is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {

@@ -245,7 +245,7 @@ fn read_row<'a>(reader: &mut Reader<'a>) -> Result<(Row<'a>, HintTargets<'a>), M
         flag::SIBLINGS => {
             let cell = Cell::Siblings { actor: reader.u64()? };
             let (base, set) = (reader.version()?, reader.take_remaining());
-            SiblingSet::decode(set).map_err(|_| Malformed)?;
+            SiblingSet::decode(set)?;
             (cell, Body::Siblings { base, set })
         }
         flag::PATCH => {

@@ -1,9 +1,9 @@
 //! Decoder for encoded write batches.
 
 use super::{HEADER_BYTES, TAG_DELETE, TAG_DELETE_FAMILY, TAG_PUT, TAG_PUT_FAMILY};
-use crate::encode::take_varint;
 use crate::error::StorageError;
 use crate::family::Family;
+use crate::wire::{Malformed, Reader};
 
 /// One operation of an encoded batch. It is a put if `value` is `Some`, and a deletion otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,39 +15,28 @@ pub(crate) struct Operation<'a> {
 
 /// Iterates over the operations of an encoded batch.
 pub(crate) fn operations(encoded: &[u8]) -> impl Iterator<Item = Result<Operation<'_>, StorageError>> {
-    let mut remaining = encoded.get(HEADER_BYTES..).unwrap_or_default();
+    let mut reader = Reader::new(encoded.get(HEADER_BYTES..).unwrap_or_default());
     std::iter::from_fn(move || {
-        if remaining.is_empty() {
-            return None;
+        let operation = (!reader.is_empty()).then(|| read_operation(&mut reader))?;
+        if operation.is_err() {
+            reader.take_remaining();
         }
-        let parsed = take_operation(remaining);
-        remaining = parsed.map_or(&[], |(_, after_operation)| after_operation);
-        Some(
-            parsed
-                .map(|(operation, _)| operation)
-                .ok_or_else(|| StorageError::corrupt("malformed write batch")),
-        )
+        Some(operation.map_err(|_| StorageError::corrupt("malformed write batch")))
     })
 }
 
-/// Decodes the operation at the front of `bytes`. Returns the operation and the remaining bytes, or `None` if
-/// the operation is malformed.
-fn take_operation(bytes: &[u8]) -> Option<(Operation<'_>, &[u8])> {
-    let (&tag, remaining) = bytes.split_first()?;
-    let (family, remaining) = match tag {
-        TAG_PUT | TAG_DELETE => (Family::Rows, remaining),
+/// Decodes the next operation.
+fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
+    let tag = reader.u8()?;
+    let family = match tag {
+        TAG_PUT | TAG_DELETE => Family::Rows,
         TAG_PUT_FAMILY | TAG_DELETE_FAMILY => {
-            let (id, remaining) = take_varint(remaining)?;
-            (Family::ALL.into_iter().find(|family| *family as usize == id)?, remaining)
+            let id = reader.varint()?;
+            Family::ALL.into_iter().find(|family| *family as u64 == id).ok_or(Malformed)?
         }
-        _ => return None,
+        _ => return Err(Malformed),
     };
-    let (key_len, remaining) = take_varint(remaining)?;
-    let (key, remaining) = remaining.split_at_checked(key_len)?;
-    if matches!(tag, TAG_DELETE | TAG_DELETE_FAMILY) {
-        return Some((Operation { family, key, value: None }, remaining));
-    }
-    let (value_len, remaining) = take_varint(remaining)?;
-    let (value, remaining) = remaining.split_at_checked(value_len)?;
-    Some((Operation { family, key, value: Some(value) }, remaining))
+    let key = reader.length_prefixed()?;
+    let value = if matches!(tag, TAG_PUT | TAG_PUT_FAMILY) { Some(reader.length_prefixed()?) } else { None };
+    Ok(Operation { family, key, value })
 }

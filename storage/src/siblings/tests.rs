@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
+use crate::wire::Malformed;
 
 const REPLICAS: usize = 4;
 const CLIENTS: usize = 3;
@@ -267,7 +268,7 @@ fn excessive_counts_and_other_malformed_encodings_are_rejected() {
         &[3, 0, 0],
         &[],
     ] {
-        assert_eq!(SiblingSet::decode(bytes), Err(MalformedSiblings), "{bytes:?}");
+        assert_eq!(SiblingSet::decode(bytes), Err(Malformed), "{bytes:?}");
     }
 }
 
@@ -300,7 +301,7 @@ fn the_encoding_matches_the_documented_layout() {
     for bytes in
         [encoded_set(2, &[1, 0, 0, 0, 0]), encoded_set(2, &[1, 0, 0, 0xc8, 0x01, 1]), encoded_set(2, &[0])]
     {
-        assert_eq!(SiblingSet::decode(&bytes), Err(MalformedSiblings), "{bytes:?}");
+        assert_eq!(SiblingSet::decode(&bytes), Err(Malformed), "{bytes:?}");
     }
     assert!(SiblingSet::decode(&encoded_set(2, &[1, 0, 0, 0xc8, 0x01, 0])).is_ok());
 }

@@ -20,11 +20,9 @@
 
 use crate::varint;
 use crate::version::UnixMillis;
+use crate::wire::{Malformed, Reader};
 
-use super::{
-    ACTORS_MAX, Dot, ENCODED_SIBLINGS_MAX, MalformedSiblings, NO_CONTEXT_ACTOR, Sibling, SiblingSet,
-    VersionVector,
-};
+use super::{ACTORS_MAX, Dot, ENCODED_SIBLINGS_MAX, NO_CONTEXT_ACTOR, Sibling, SiblingSet, VersionVector};
 
 const FORMAT: u8 = 1;
 const FORMAT_SWEPT: u8 = 2;
@@ -44,17 +42,17 @@ impl VersionVector {
 
     /// Decodes the output of [`VersionVector::encode`] from the front of `bytes`. Also returns the remaining
     /// bytes.
-    pub fn decode(bytes: &[u8]) -> Result<(VersionVector, &[u8]), MalformedSiblings> {
-        let (count, rest) = take_count(bytes, ACTORS_MAX)?;
-        let (entries, rest) = rest.split_at_checked(count * VECTOR_ENTRY_BYTES).ok_or(MalformedSiblings)?;
-        let (words, _) = entries.as_chunks::<8>();
+    pub fn decode(bytes: &[u8]) -> Result<(VersionVector, &[u8]), Malformed> {
+        let mut reader = Reader::new(bytes);
+        let count = read_count(&mut reader, ACTORS_MAX)?;
+        let (words, _) = reader.bytes(count * VECTOR_ENTRY_BYTES)?.as_chunks::<8>();
         let (pairs, _) = words.as_chunks::<2>();
         let pairs = pairs
             .iter()
             .map(|[actor, timestamp]| (u64::from_le_bytes(*actor), u64::from_le_bytes(*timestamp)));
         let vector = VersionVector(pairs.collect());
         let is_in_order = vector.0.is_sorted_by(|a, b| a.0 < b.0) && vector.0.iter().all(|entry| entry.1 > 0);
-        if is_in_order { Ok((vector, rest)) } else { Err(MalformedSiblings) }
+        if is_in_order { Ok((vector, reader.take_remaining())) } else { Err(Malformed) }
     }
 }
 
@@ -85,70 +83,54 @@ impl<'a> SiblingSet<'a> {
 
     /// Decodes the output of [`SiblingSet::encode`]. Trailing bytes are an error. Allocations are bounded by
     /// the input length.
-    pub fn decode(bytes: &'a [u8]) -> Result<SiblingSet<'a>, MalformedSiblings> {
-        let (&format, rest) = bytes.split_first().ok_or(MalformedSiblings)?;
+    pub fn decode(bytes: &'a [u8]) -> Result<SiblingSet<'a>, Malformed> {
+        let (&format, rest) = bytes.split_first().ok_or(Malformed)?;
         if format != FORMAT && format != FORMAT_SWEPT {
-            return Err(MalformedSiblings);
+            return Err(Malformed);
         }
         let may_be_swept = format == FORMAT_SWEPT;
         let (version_vector, rest) = VersionVector::decode(rest)?;
-        let (count, mut rest) = take_count(rest, ENCODED_SIBLINGS_MAX)?;
+        let mut reader = Reader::new(rest);
+        let count = read_count(&mut reader, ENCODED_SIBLINGS_MAX)?;
         // Each sibling header takes at least four bytes.
         let mut headers = Vec::with_capacity(count.min(rest.len() / 4));
         for _ in 0..count {
-            let header = take_header(&version_vector, rest, may_be_swept)?;
-            rest = header.2;
-            headers.push((header.0, header.1));
+            headers.push(read_header(&mut reader, &version_vector, may_be_swept)?);
         }
         let mut siblings = Vec::with_capacity(headers.len());
-        for (mut sibling, length) in headers {
-            (sibling.value, rest) = rest.split_at_checked(length).ok_or(MalformedSiblings)?;
-            siblings.push(sibling);
+        for (sibling, length) in headers {
+            siblings.push(Sibling { value: reader.bytes(length)?, ..sibling });
         }
         let is_in_order = siblings.is_sorted_by(|a, b| super::sort_key(a.dot) < super::sort_key(b.dot));
         let set = SiblingSet { version_vector, siblings };
         let matches_format = (set.swept_count() > 0) == may_be_swept;
-        if rest.is_empty() && is_in_order && matches_format { Ok(set) } else { Err(MalformedSiblings) }
+        if reader.is_empty() && is_in_order && matches_format { Ok(set) } else { Err(Malformed) }
     }
 }
 
-/// Parses a sibling header. Returns the sibling without its value, the value's length, and the remaining
-/// bytes.
-fn take_header<'a>(
+/// Parses a sibling header. Returns the sibling without its value, and the value's length.
+fn read_header<'a>(
+    reader: &mut Reader<'a>,
     version_vector: &VersionVector,
-    bytes: &'a [u8],
     may_be_swept: bool,
-) -> Result<(Sibling<'a>, usize, &'a [u8]), MalformedSiblings> {
-    let (actor_index, rest) = take_varint(bytes)?;
-    let (timestamp_offset, rest) = take_varint(rest)?;
-    let (expiry, rest) = take_varint(rest)?;
-    let (length, rest) = take_varint(rest)?;
-    let actor_index = usize::try_from(actor_index).map_err(|_| MalformedSiblings)?;
-    let &(actor, last_timestamp) = version_vector
-        .0
-        .get(actor_index)
-        .filter(|entry| entry.0 != NO_CONTEXT_ACTOR)
-        .ok_or(MalformedSiblings)?;
-    let timestamp = last_timestamp
-        .checked_sub(timestamp_offset)
-        .filter(|&timestamp| timestamp > 0)
-        .ok_or(MalformedSiblings)?;
+) -> Result<(Sibling<'a>, usize), Malformed> {
+    let (actor_index, timestamp_offset) = (reader.varint()?, reader.varint()?);
+    let (expiry, length) = (reader.varint()?, reader.varint()?);
+    let actor_index = usize::try_from(actor_index).map_err(|_| Malformed)?;
+    let &(actor, last_timestamp) =
+        version_vector.0.get(actor_index).filter(|entry| entry.0 != NO_CONTEXT_ACTOR).ok_or(Malformed)?;
+    let timestamp =
+        last_timestamp.checked_sub(timestamp_offset).filter(|&timestamp| timestamp > 0).ok_or(Malformed)?;
     let expiry = (expiry > 0).then_some(UnixMillis(expiry));
     let is_swept = may_be_swept && length == 0;
     if is_swept && expiry.is_none() {
-        return Err(MalformedSiblings);
+        return Err(Malformed);
     }
     let length = if may_be_swept { length.saturating_sub(1) } else { length };
-    let length = usize::try_from(length).map_err(|_| MalformedSiblings)?;
-    Ok((Sibling { dot: Dot { timestamp, actor }, expiry, value: &[], is_swept }, length, rest))
+    let length = usize::try_from(length).map_err(|_| Malformed)?;
+    Ok((Sibling { dot: Dot { timestamp, actor }, expiry, value: &[], is_swept }, length))
 }
 
-fn take_count(bytes: &[u8], limit: usize) -> Result<(usize, &[u8]), MalformedSiblings> {
-    let (count, rest) = take_varint(bytes)?;
-    let count = usize::try_from(count).ok().filter(|&count| count <= limit).ok_or(MalformedSiblings)?;
-    Ok((count, rest))
-}
-
-fn take_varint(bytes: &[u8]) -> Result<(u64, &[u8]), MalformedSiblings> {
-    varint::take(bytes).ok_or(MalformedSiblings)
+fn read_count(reader: &mut Reader<'_>, limit: usize) -> Result<usize, Malformed> {
+    usize::try_from(reader.varint()?).ok().filter(|&count| count <= limit).ok_or(Malformed)
 }
