@@ -17,6 +17,7 @@
 mod operations;
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::cache::{RowCache, WriteLease};
@@ -29,6 +30,7 @@ use crate::hints::{self, Hint};
 use crate::key::{KeyRef, Slot};
 use crate::row::{Body, Cell, Row};
 use crate::version::{Hlc, Version};
+use crate::wire::put_length_prefixed;
 
 pub(crate) use operations::operations;
 
@@ -42,7 +44,7 @@ const TAG_DELETE_FAMILY: u8 = 4;
 
 /// The offsets of a staged row within the batch's buffers, and the state that the row cache needs when the
 /// row is committed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct StagedRowInfo {
     hash: u64,
     /// Whether the row cache's Bloom filter already contained the key before this commit.
@@ -52,10 +54,8 @@ struct StagedRowInfo {
     is_patch: bool,
     /// The offset in `data` of the first put that the row has added. (A patch adds one put per element.)
     start: usize,
-    key_start: usize,
-    key_end: usize,
-    value_start: usize,
-    value_end: usize,
+    key: Range<usize>,
+    value: Range<usize>,
 }
 
 /// A summary of a hint in the batch. The store uses it to update its in-memory hint statistics.
@@ -175,11 +175,11 @@ impl Batch {
         // Keep the older row if other entries may depend on it, such as an expiry index entry, a hint, or the
         // parts of a long string.
         let has_no_dependent_entries =
-            !last_row.is_patch && last_row.value_end == self.data.len() && self.long_strings.is_empty();
+            !last_row.is_patch && last_row.value.end == self.data.len() && self.long_strings.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
         };
-        let key = self.data.get(last_row.key_start..last_row.key_end).filter(|_| has_no_dependent_entries);
+        let key = self.data.get(last_row.key.clone()).filter(|_| has_no_dependent_entries);
         if key.is_some_and(|key| decode_row_key(key).is_ok_and(is_older)) {
             self.data.truncate(last_row.start);
             self.staged.pop();
@@ -192,7 +192,7 @@ impl Batch {
         self.drop_superseded(row, hash);
         let start = self.data.len();
         let is_patch = row.cell == Cell::Patch;
-        let [key_start, key_end, value_start, value_end] = if is_patch {
+        let (key, value) = if is_patch {
             for element in row.element_rows() {
                 self.put_row(&element);
                 self.put_expiry_entry(&element);
@@ -202,22 +202,12 @@ impl Batch {
             self.put_row(row)
         };
         let (may_exist, lease) = (false, WriteLease::default());
-        self.staged.push(StagedRowInfo {
-            hash,
-            may_exist,
-            lease,
-            is_patch,
-            start,
-            key_start,
-            key_end,
-            value_start,
-            value_end,
-        });
+        self.staged.push(StagedRowInfo { hash, may_exist, lease, is_patch, start, key, value });
         self.newest_timestamp = self.newest_timestamp.max(row.version.hlc);
         self.put_expiry_entry(row);
     }
 
-    fn put_row(&mut self, row: &Row<'_>) -> [usize; 4] {
+    fn put_row(&mut self, row: &Row<'_>) -> (Range<usize>, Range<usize>) {
         self.operation_count += 1;
         self.data.push(TAG_PUT);
         encode_row(&mut self.data, row)
@@ -352,8 +342,7 @@ impl Batch {
             self.data.push(TAG_DELETE_FAMILY);
             put_varint(&mut self.data, family as usize);
         }
-        put_varint(&mut self.data, key.len());
-        self.data.extend_from_slice(key);
+        put_length_prefixed(&mut self.data, key);
         self.operation_count += 1;
     }
 
@@ -361,8 +350,7 @@ impl Batch {
     pub(crate) fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
         self.begin_put(family, key.len());
         self.data.extend_from_slice(key);
-        put_varint(&mut self.data, value.len());
-        self.data.extend_from_slice(value);
+        put_length_prefixed(&mut self.data, value);
     }
 
     /// The position prefix (the top 32 bits of the key's ring position) of each row that is put or deleted.
@@ -370,7 +358,7 @@ impl Batch {
         let put_prefixes = self
             .staged
             .iter()
-            .filter_map(|staged| prefix_of(self.buffer_for(staged.is_patch).get(staged.key_start..)?));
+            .filter_map(|staged| prefix_of(self.buffer_for(staged.is_patch).get(staged.key.start..)?));
         put_prefixes.chain(self.deleted_prefixes.iter().copied())
     }
 
@@ -426,8 +414,8 @@ impl Batch {
         let (data, patches) = (&self.data, &self.patches);
         let row = move |staged: &StagedRowInfo| {
             let data = if staged.is_patch { patches } else { data };
-            let key = data.get(staged.key_start..staged.key_end).unwrap_or_default();
-            let value = data.get(staged.value_start..staged.value_end).unwrap_or_default();
+            let key = data.get(staged.key.clone()).unwrap_or_default();
+            let value = data.get(staged.value.clone()).unwrap_or_default();
             StagedRow { hash: staged.hash, lease: staged.lease, key, value }
         };
         (&mut self.scratch, self.staged.chunks(chunk_size).map(move |rows| rows.iter().map(row)))
@@ -480,8 +468,7 @@ fn encode_part(row: &Row<'_>, index: u32, part: &[u8]) -> Vec<u8> {
     data.extend_from_slice(&[0; 8]);
     data.extend_from_slice(&1_u32.to_le_bytes());
     data.push(TAG_PUT);
-    put_varint(&mut data, key.len());
-    data.extend_from_slice(&key);
+    put_length_prefixed(&mut data, &key);
     put_varint(&mut data, 1 + part.len());
     put_part_value(&mut data, part);
     data
@@ -489,7 +476,7 @@ fn encode_part(row: &Row<'_>, index: u32, part: &[u8]) -> Vec<u8> {
 
 /// Appends the length-prefixed key and value of `row`. Returns the start and end offsets of the key and of
 /// the value.
-fn encode_row(out: &mut Vec<u8>, row: &Row<'_>) -> [usize; 4] {
+fn encode_row(out: &mut Vec<u8>, row: &Row<'_>) -> (Range<usize>, Range<usize>) {
     let (key_len, value_len) = (row_key_bytes(row), row_value_bytes(row));
     out.reserve(key_len + value_len + 16);
     put_varint(out, key_len);
@@ -499,7 +486,7 @@ fn encode_row(out: &mut Vec<u8>, row: &Row<'_>) -> [usize; 4] {
     put_varint(out, value_len);
     let value_start = out.len();
     put_row_value(out, row);
-    [key_start, key_end, value_start, out.len()]
+    (key_start..key_end, value_start..out.len())
 }
 
 /// The position prefix at the beginning of a row key.
