@@ -35,7 +35,6 @@ use crate::engine::{Advance, Engine};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::key::{SLOTS, Slot};
-use crate::record::Record;
 use crate::scan::PREFIX_END;
 use crate::slots::SlotSet;
 use crate::tree::leaves::{ROOTS_END, Root, slot_of_root};
@@ -138,15 +137,6 @@ pub struct KeyState {
 pub struct KeyStates {
     /// The states, in the order of their keys on disk, and therefore sorted by position prefix.
     pub states: Vec<KeyState>,
-    /// The position prefix at which the next page starts; `None` at the end of the range.
-    pub next: Option<u64>,
-}
-
-/// A page of keys with their records.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordPage {
-    /// The database, name and record of each key, in the order of the keys on disk.
-    pub entries: Vec<(u8, Vec<u8>, Record)>,
     /// The position prefix at which the next page starts; `None` at the end of the range.
     pub next: Option<u64>,
 }

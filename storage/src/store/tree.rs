@@ -14,11 +14,12 @@ use crate::engine::Advance;
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::key::{SLOTS, Slot};
+use crate::scan::ScanPage;
 use crate::slots::SlotSet;
 use crate::tree::hashing;
 use crate::tree::leaves::{DEPTH_MAX, Leaves, Root, leaves_key, root_key};
 use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask, decode_mark, slot_and_bit};
-use crate::tree::{KeyStates, PrefixRange, RangeDigest, RecordPage, TreeStats, put_stale_slots};
+use crate::tree::{KeyStates, PrefixRange, RangeDigest, TreeStats, put_stale_slots};
 use crate::visibility::Visibility;
 
 /// Hashing proceeds in *steps* of about this many segments. Each step waits for the commits in flight (see
@@ -79,7 +80,7 @@ impl Store {
         range: PrefixRange,
         hashes: &[u64],
         bytes_max: usize,
-    ) -> Result<RecordPage, StorageError> {
+    ) -> Result<ScanPage, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
         hashing::records(self.engine.as_ref(), &self.visibility(), range, hashes, bytes_max)
     }

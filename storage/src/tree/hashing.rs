@@ -6,8 +6,8 @@ use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::record::{Record, mix};
-use crate::scan::{self, Detail, ScanSpec};
-use crate::tree::{KeyState, KeyStates, PrefixRange, RangeDigest, RecordPage};
+use crate::scan::{self, Detail, ScanPage, ScanSpec};
+use crate::tree::{KeyState, KeyStates, PrefixRange, RangeDigest};
 use crate::version::UnixMillis;
 use crate::visibility::Visibility;
 
@@ -95,7 +95,7 @@ pub(crate) fn records(
     range: PrefixRange,
     hashes: &[u64],
     bytes_max: usize,
-) -> Result<RecordPage, StorageError> {
+) -> Result<ScanPage, StorageError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
     let is_wanted = |db, key: &[u8]| hashes.binary_search(&KeyRef::new(db, key).hash64()).is_ok();
@@ -109,7 +109,7 @@ pub(crate) fn records(
         }
         bytes < bytes_max
     })?;
-    Ok(RecordPage { entries, next })
+    Ok(ScanPage { entries, next })
 }
 
 /// Visits each key of `range` that satisfies `is_wanted`, until `visit` returns `false`. `visit` receives the
