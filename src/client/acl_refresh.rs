@@ -89,7 +89,8 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
         merge(&previous_copy, &quorum_record, Hlc::from_millis(node.now().wall.0.saturating_sub(grace_ms)));
     if local_copy.as_ref() != Some(&merged) {
         install(node, users, merged.clone());
-        notify_workers(worker).await;
+        // Wait until all workers have updated their connections.
+        node.query_workers(|worker| worker.clients().users_changed(worker)).await;
         persist(node, merged.clone()).await;
     }
     node.are_users_loaded.store(true, Ordering::Relaxed);
@@ -154,19 +155,6 @@ fn install(node: &Node, users: &Users, record: Record) {
         |user: Arc<User>| user.allows_anonymous_login() && user.is_unrestricted();
     node.restricts_anonymous_clients
         .store(!users.get(DEFAULT_USER_NAME).is_some_and(permits_everything_anonymously), Ordering::Release);
-}
-
-/// Tells every worker that the users have changed, and returns once all workers have updated their
-/// connections.
-async fn notify_workers(worker: &Rc<Worker>) {
-    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel::<()>();
-    worker.node().on_every_worker(move |worker| {
-        worker.clients().users_changed(worker);
-        // Each worker's closure owns a clone of `sender`. The channel closes when the last closure has run
-        // and is dropped, which ends the loop below.
-        let _keep_alive = &sender;
-    });
-    while receiver.recv().await.is_some() {}
 }
 
 async fn persist(node: &Node, record: Record) {

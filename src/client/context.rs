@@ -343,16 +343,8 @@ impl CommandContext {
     /// The keys that this node's clients access most often. Each worker reports a separate list, so a key may
     /// appear more than once.
     pub async fn hot_keys(&self) -> Vec<HotKey> {
-        let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
-        self.node().on_every_worker(move |worker| {
-            // Sending fails only if the client has disconnected, so that the receiver was dropped.
-            let _ = sender.send(worker.step(|tick| tick.core.hot_keys(tick.now.mono)));
-        });
-        let mut all_keys = Vec::new();
-        while let Some(keys) = keys.recv().await {
-            all_keys.extend(keys);
-        }
-        all_keys
+        let keys = self.node().query_workers(|worker| worker.step(|tick| tick.core.hot_keys(tick.now.mono)));
+        keys.await.into_iter().flatten().collect()
     }
 
     /// Calls `work` with an [`SyncCommandContext`] for this command. If the command has no connection or was

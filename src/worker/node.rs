@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use futures_util::{StreamExt, stream};
 use gyre_cluster::actor::Actor;
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::{ControlInput, ControlStatus};
@@ -444,6 +445,16 @@ impl Node {
     /// Runs `task` on every worker.
     pub fn on_every_worker(&self, task: impl Fn(&Rc<Worker>) + Clone + Send + 'static) {
         (0..self.mailboxes.len()).for_each(|index| self.on_worker(index, task.clone()));
+    }
+
+    /// Runs `query` on every worker, and returns the results once all workers have run it.
+    pub async fn query_workers<T: Send + 'static>(&self, query: fn(&Rc<Worker>) -> T) -> Vec<T> {
+        let (sender, mut results) = tokio::sync::mpsc::unbounded_channel();
+        // Sending fails only if the caller has stopped waiting, so that the receiver was dropped.
+        self.on_every_worker(move |worker| drop(sender.send(query(worker))));
+        // Each worker's closure owns a clone of `sender`. The channel closes when the last closure has run
+        // and is dropped, which ends the stream.
+        stream::poll_fn(|cx| results.poll_recv(cx)).collect().await
     }
 
     /// Runs `task` on the control plane's worker, with the control plane as its argument.
