@@ -10,7 +10,7 @@ use gyre_cluster::sweep::SweepStatus;
 use gyre_storage::{HintCounts, StoreStats};
 use prometheus::core::Collector;
 use prometheus::proto::{Bucket, Histogram as HistogramProto, Metric, MetricType};
-use strum::{VariantArray};
+use strum::VariantArray;
 
 use self::families::{MetricFamilies, float, metric_with_labels};
 use crate::client::health::{Health, HealthState};
