@@ -1,21 +1,25 @@
 //! Distinguishes a busy node from a hung one.
 //!
 //! A worker answers no pings while it executes a large command, which can take seconds. The control plane's
-//! worker therefore acts as a watchdog. If another worker is stuck in one event-loop iteration, or a large row
-//! is being stored, the watchdog asks the kernel whether a thread is still computing. If so, it sends a
-//! [`Message::Busy`] to every peer, and all coordinators keep waiting. A frozen process sends nothing, and
-//! neither does one whose threads are blocked on a hung disk.
+//! worker therefore acts as a watchdog. If another worker is stuck in one event-loop iteration, or has been
+//! waiting long for the store, the watchdog asks the kernel whether a thread is still computing. If so, it
+//! sends a [`Message::Busy`] to every peer, and all coordinators keep waiting. A frozen process sends nothing,
+//! and neither does one whose threads are blocked on a hung disk.
 //!
 //! Thread states are read from `/proc`. On a system without it, a busy worker counts as unresponsive.
 
 use std::fs;
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gyre_cluster::coordinator::{BUSY_TIME_MAX, Shell as _};
 use gyre_cluster::message::Message;
+use gyre_storage::Store;
 
 use crate::worker::Worker;
+use crate::worker::disk::blocking;
 
 /// A busy worker is reported after one to two of these intervals, before its peers would skip it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(80);
@@ -30,6 +34,23 @@ pub fn worker_thread_name(index: usize) -> String {
 /// The name of the threads that perform the blocking I/O of worker `index`.
 pub(super) fn disk_thread_name(index: usize) -> String {
     format!("gyre-disk-{index}")
+}
+
+/// Runs the `read` of a request on a disk thread. The watchdog monitors the read if it takes long.
+///
+/// It would not be enough to extend the deadline of that request. Other operations wait for it indirectly: at
+/// the node that forwarded the command, or in the queue of the key's lock.
+pub(super) async fn monitored_read<T: Send + 'static>(
+    worker: &Worker,
+    read: impl FnOnce(&Store) -> T + Send + 'static,
+) -> T {
+    let store = Arc::clone(&worker.node().store);
+    let mut read = pin!(blocking(move || read(&store)));
+    if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut read).await {
+        return result;
+    }
+    let _registration = Arc::clone(&worker.node().slow_reads);
+    read.await
 }
 
 /// Runs the watchdog on the control plane's `worker`. Never returns.
@@ -49,12 +70,14 @@ pub(super) async fn run_watchdog(worker: Rc<Worker>) {
                 workers.push(index);
             }
         }
-        if workers.is_empty() && node.large_row_lock.try_lock().is_ok() {
+        // A long queue of large rows delays requests even if each row is stored quickly.
+        let is_storing_large_rows = node.large_row_lock.try_lock().is_err();
+        if workers.is_empty() && !is_storing_large_rows && Arc::strong_count(&node.slow_reads) == 1 {
             continue;
         }
         // A worker may be waiting for a lock that another stuck worker or a disk thread holds.
         let mut names = Vec::from_iter(workers.iter().map(|&index: &u16| worker_thread_name(index.into())));
-        names.extend((1..observed.len()).map(disk_thread_name).chain([FLUSH_THREAD_NAME.into()]));
+        names.extend((0..observed.len()).map(disk_thread_name).chain([FLUSH_THREAD_NAME.into()]));
         if is_any_thread_runnable(&names) {
             report_busy(&worker, workers);
         }

@@ -95,6 +95,8 @@ pub struct Node {
     pub wait_queues: WaitQueues,
     /// Serializes the writes of large rows.
     pub large_row_lock: tokio::sync::Mutex<()>,
+    /// Each disk read that the watchdog monitors holds a clone, so the reference count shows whether any does.
+    pub slow_reads: Arc<()>,
     /// Each worker's coordinator statistics, as of its last event-loop iteration.
     pub statistics: Vec<Mutex<Statistics>>,
     /// The progress of each worker's event loop.
@@ -189,6 +191,7 @@ impl Node {
             locks: NodeKeyLocks::default(),
             wait_queues: WaitQueues::default(),
             large_row_lock: tokio::sync::Mutex::default(),
+            slow_reads: Arc::default(),
             statistics: mailboxes.iter().map(|_| Mutex::default()).collect(),
             activity: mailboxes.iter().map(|_| Arc::default()).collect(),
             config: ArcSwap::from_pointee(config),

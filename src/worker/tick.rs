@@ -11,6 +11,7 @@ use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
 use smallvec::SmallVec;
 
+use crate::worker::busy::monitored_read;
 use crate::worker::disk::{DISK_THREADS_MAX, blocking, failure_reason};
 use crate::worker::shell::{BatchEntry, DiskRead, needs_only_versions};
 use crate::worker::{Tick, Worker, large, maintenance};
@@ -232,8 +233,7 @@ const READ_BATCH_BYTES_MAX: usize = 16 << 20;
 async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
     let mut reads = reads.into_iter();
     while reads.len() > 0 {
-        let store = Arc::clone(&worker.node().store);
-        let (found, elapsed, remaining_reads) = blocking(move || {
+        let (found, elapsed, remaining_reads) = monitored_read(&worker, move |store| {
             let (started, mut bytes) = (Instant::now(), 0);
             let mut found: Vec<(DiskRead, Option<Option<Record>>)> = Vec::with_capacity(reads.len());
             while let Some(read) = reads.as_slice().first() {
@@ -282,13 +282,13 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
 /// and receives no record. The collection is still loaded for later reads, provided that it fits in the row
 /// cache.
 async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }: DiskRead) {
-    let store = Arc::clone(&worker.node().store);
     if key.key().projection == Projection::WholeIfReady {
+        let store = Arc::clone(&worker.node().store);
         worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, completion));
         ok_or_log(blocking(move || store.warm_cache(key.key())).await, "load a large collection");
         return;
     }
-    let read = blocking(move || ok_or_log(store.read(key.key()), "read from disk"));
+    let read = monitored_read(&worker, move |store| ok_or_log(store.read(key.key()), "read from disk"));
     let record = large::with_progress_reports(&worker, completion, || true, read).await;
     worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, completion, record));
 }
