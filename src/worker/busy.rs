@@ -6,6 +6,10 @@
 //! sends a [`Message::Busy`] to every peer, and all coordinators keep waiting. A frozen process sends nothing,
 //! and neither does one whose threads are blocked on a hung disk.
 //!
+//! The watchdog must never wait for a busy worker. The coordinator on its thread, which runs no operations,
+//! is therefore not told of busy nodes: it would lock the transaction table, which a worker holds while it
+//! prepares a large transaction.
+//!
 //! Thread states are read from `/proc`. On a system without it, a busy worker counts as unresponsive.
 
 use std::fs;
@@ -85,7 +89,7 @@ pub(super) async fn run_watchdog(worker: Rc<Worker>) {
 }
 
 fn report_busy(worker: &Rc<Worker>, workers: Vec<u16>) {
-    worker.node().activity.iter().for_each(|activity| activity.add_busy_report(worker.now()));
+    worker.node().activity.iter().skip(1).for_each(|activity| activity.add_busy_report(worker.now()));
     let message = Message::Busy { workers };
     worker.step(|tick| {
         for &peer in worker.dialed_members.borrow().iter() {

@@ -333,11 +333,11 @@ fn process_message(
     Ok(())
 }
 
-/// Makes all workers keep waiting for the node of `sender`, and counts its report as progress on the links to
-/// its `busy_workers`.
+/// Makes the client workers keep waiting for the node of `sender`, and counts its report as progress on the
+/// links to its `busy_workers`.
 fn on_peer_busy(tick: &Tick<'_>, sender: RemoteEnd, busy_workers: Vec<u16>) {
     let reported_at = tick.now;
-    tick.node.on_every_worker(move |worker| {
+    let report = move |worker: &Rc<Worker>| {
         worker.step(|tick| {
             let mut remote_ends = busy_workers.iter().map(|&worker| RemoteEnd { worker, ..sender });
             if remote_ends.any(|remote_end| tick.shell.outboxes.record_progress(remote_end, tick.now.mono)) {
@@ -345,7 +345,8 @@ fn on_peer_busy(tick: &Tick<'_>, sender: RemoteEnd, busy_workers: Vec<u16>) {
             }
             tick.core.on_busy(reported_at, sender.node);
         });
-    });
+    };
+    (1..=tick.node.client_worker_count()).for_each(|index| tick.node.on_worker(index.into(), report.clone()));
 }
 
 fn is_for_control_plane(message: &Message<'_>) -> bool {
