@@ -182,3 +182,33 @@ fn xread_and_sort_read_their_keys_from_one_snapshot() {
         }
     });
 }
+
+/// One node is down while the node that was restarted before it still counts as stale, so reads must consult
+/// fallbacks that store a few elements of each collection.
+#[test]
+fn no_command_transfers_a_collection_during_a_rolling_restart() {
+    const CASE: &str =
+        "MULTI; HINCRBY h# n 1; ZINCRBY z@ 1 b; EXEC; HINCRBY h# n 1; HGET h# n; ZCARD z#; SADD s# m";
+    let mut cluster = start_filled(5);
+    let mut clients = Vec::from_iter((0..3).map(|node| cluster.client(node)));
+    let run_everywhere = |clients: &mut [Client]| {
+        for (node, key) in (0..clients.len()).flat_map(|node| (0..KEY_COUNT).map(move |key| (node, key))) {
+            let replies = clients[node].pipeline(&lines_of(CASE, key));
+            assert!(!replies.iter().any(|reply| matches!(reply, Reply::Error(_))), "{replies:?}");
+        }
+    };
+    cluster.nodes[3].kill();
+    cluster.wait_until_marked_down(&[3]);
+    run_everywhere(&mut clients);
+    cluster.nodes[3].restart();
+    cluster.wait_until_ready();
+    cluster.nodes[4].kill();
+    cluster.wait_until_marked_down(&[4]);
+    clients.push(cluster.client(3));
+    // The first round may have to repair the restarted node.
+    run_everywhere(&mut clients);
+    let bytes_before = peer_bytes(&mut clients);
+    run_everywhere(&mut clients);
+    let bytes = peer_bytes(&mut clients) - bytes_before;
+    assert!(bytes < 2 * ELEMENT_COUNT * ELEMENT_BYTES, "{bytes} bytes for 100 requests");
+}

@@ -20,6 +20,7 @@
 //! read-modify-write.
 
 mod digest_retry;
+mod fallbacks;
 mod fenced;
 mod recheck;
 mod repair;
@@ -394,7 +395,7 @@ impl ReadRound {
             return Some(Err(Failure::LargeCollection));
         }
         if matches!(self.phase, ReadPhase::GatherReplies) {
-            if let Some(record) = self.agreed_record() {
+            if let Some(record) = self.agreed_record(cx.key) {
                 return Some(Ok(record.clone()));
             }
             if !self.poll_quorum(cx, ReplicaReply::has_arrived)? {
@@ -449,7 +450,7 @@ impl ReadRound {
     }
 
     /// The record whose digest a quorum of the replies agrees on, if any.
-    fn agreed_record(&self) -> Option<&Record> {
+    fn agreed_record(&self, key: KeyRef<'_>) -> Option<&Record> {
         self.replies.iter().filter_map(ReplicaReply::record).find(|record| {
             let digest = self.digest_scope().digest(record);
             let has_digest = |reply: &ReplicaReply| match reply {
@@ -457,7 +458,7 @@ impl ReadRound {
                 ReplicaReply::Record(other) => self.digest_scope().digest(other) == digest,
                 _ => false,
             };
-            self.is_quorum_met_by(has_digest)
+            self.is_confirmed(record, self.mask(has_digest), key)
         })
     }
 
@@ -550,6 +551,13 @@ impl ReadRound {
     fn set_reply(&mut self, index: usize, reply: ReplicaReply) {
         if let Some(entry) = self.replies.get_mut(index) {
             *entry = reply;
+        }
+    }
+
+    /// Treats the replicas in `mask` as if they had not been contacted.
+    fn discard_replies(&mut self, mask: u8) {
+        for index in (0..self.replicas.len()).filter(|&index| mask & bit(index) != 0) {
+            self.set_reply(index, ReplicaReply::NotContacted);
         }
     }
 

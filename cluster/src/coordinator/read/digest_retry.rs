@@ -11,8 +11,6 @@
 //! which match once that read has repaired the replicas. A node that has just restarted would otherwise fetch
 //! and merge the same collection once for each client.
 
-use gyre_storage::Elements;
-
 use super::{ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
 use crate::coordinator::shell::OpId;
@@ -61,7 +59,15 @@ impl ReadRound {
         let Some(local) = local.filter(|&index| self.replies.get(index).is_some_and(is_large)) else {
             return false;
         };
-        if self.depends_on_fallback_rows() || self.has_found_divergence && self.try_begin_fetch(cx) {
+        if self.depends_on_fallback_rows() {
+            if !self.quorum.is_met_with(self.replicas.live_owners()) {
+                return false;
+            }
+            if self.request_fallback_rows(cx) {
+                return true;
+            }
+        }
+        if self.has_found_divergence && self.try_begin_fetch(cx) {
             return false;
         }
         if std::mem::take(&mut self.digest_retries.has_timer_fired) {
@@ -72,7 +78,9 @@ impl ReadRound {
             let has_changed = self.save_digests();
             let is_time_limit_reached =
                 now >= self.started_at + cx.env.config.request_timeout / RETRY_TIME_DIVISOR;
-            if paused_at.is_some() && (!has_changed || is_time_limit_reached) {
+            if paused_at.is_some()
+                && (!has_changed || is_time_limit_reached || self.lacks_fallback_rows(local, cx.key))
+            {
                 self.has_found_divergence = true;
                 if self.try_begin_fetch(cx) {
                     return false;
@@ -85,7 +93,9 @@ impl ReadRound {
         self.digest_retries.count = self.digest_retries.count.saturating_add(1);
         self.digest_retries.may_be_outdated = is_being_fetched(cx);
         self.round = self.round.wrapping_add(1);
-        self.replies = Default::default();
+        // Keep the fallbacks' records. Under a steady flow of writes, the owners could otherwise always be
+        // behind the fallbacks, whose records are read last.
+        self.discard_replies(self.replicas.live_owners() | self.mask(|reply| reply.record().is_none()));
         self.request_record(cx, local);
         let replicas = self.replicas;
         for index in replicas.contact_order(0..replicas.len()).filter(|&index| !replicas.is_fallback(index)) {
@@ -110,30 +120,6 @@ impl ReadRound {
     pub(super) fn has_large_collection(&self, cx: &Context<'_>) -> bool {
         let mut records = self.replies.iter().filter_map(ReplicaReply::record);
         records.any(|record| record.elements().is_some() && record.bytes() > cx.env.config.large_record_bytes)
-    }
-
-    /// Whether the quorum can be met only by counting a fallback that has rows of the key. A fallback stores
-    /// only the rows that were written during an outage, so its digest cannot be expected to match, however
-    /// long the read waits.
-    fn depends_on_fallback_rows(&self) -> bool {
-        let with_rows = self.mask(|reply| reply.has_arrived() && !reply.has_no_rows());
-        let owners = self.replicas.live_owners();
-        with_rows & !owners != 0
-            && !self.quorum.is_met_with(self.replicas.countable_replies(owners, !with_rows))
-    }
-
-    /// Whether the read covers only some elements of a collection (a *projection*), and the replicas disagree
-    /// on which [kinds of elements](gyre_storage::ElementKind) the key has besides the requested ones. For
-    /// example, one replica has further hash fields and another has none. Read repair of the requested
-    /// elements cannot remove that difference, so the whole key must be read.
-    pub(super) fn replicas_differ_outside_projection(&self) -> bool {
-        let mut omitted_kinds = self.replies.iter().enumerate().filter_map(|(index, reply)| {
-            let is_non_owner =
-                || self.replicas.is_fallback(index) || self.replicas.is_extra_hint_holder(index);
-            let record = reply.record().filter(|record| !(record.is_absent() && is_non_owner()))?;
-            Some(record.elements().map_or(0, Elements::omitted_kinds))
-        });
-        omitted_kinds.next().is_some_and(|first| omitted_kinds.any(|other| other != first))
     }
 
     /// Saves the digest of each replica that has replied. Returns whether the digest of any replica has

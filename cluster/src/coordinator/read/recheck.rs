@@ -45,10 +45,7 @@ impl ReadRound {
         }
         // Replies to earlier requests no longer count.
         self.round = self.round.wrapping_add(1);
-        self.replies
-            .iter_mut()
-            .filter(|reply| reply.is_pending())
-            .for_each(|reply| *reply = ReplicaReply::NotContacted);
+        self.discard_replies(self.mask(ReplicaReply::is_pending));
         self.first_merge = Some(merged);
         for index in (0..self.replicas.len()).filter(|&index| needs_second_read_mask & bit(index) != 0) {
             self.request_record(cx, index);

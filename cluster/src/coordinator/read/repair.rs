@@ -14,6 +14,9 @@ use crate::ring::bit;
 impl ReadRound {
     /// Starts the read repair: sends each replica the rows of `merged` that the replica lacks.
     pub(super) fn begin_repair(&mut self, cx: &mut Context<'_>, merged: Record) {
+        if merged.bytes() > cx.env.config.large_record_bytes {
+            self.exclude_fallbacks_from_repair();
+        }
         let replicas = self.replicas;
         let in_preference_list =
             self.replies.iter().enumerate().filter(|&(index, _)| !replicas.is_extra_hint_holder(index));

@@ -2,6 +2,8 @@
 //! another node, its hint holder, still has writes to deliver to it. The reply of a stale replica counts only
 //! together with the replies of its hint holders.
 
+use gyre_storage::{ElementId, ElementKind, Patch};
+
 use super::*;
 use crate::gossip::HintTargetSet;
 use crate::level::QuorumMode;
@@ -157,4 +159,66 @@ fn a_transaction_skips_its_local_attempt_while_a_replica_is_stale() {
     assert!(!should_read_quorum(&harness, QuorumMode::Strict));
     fallbacks.into_iter().for_each(|node| harness.disconnect(node));
     assert!(!should_read_quorum(&harness, QuorumMode::Sloppy), "other keys lack a majority");
+}
+
+/// A hash whose fields have the given IDs and values of 1,000 bytes.
+fn hash(ids: std::ops::Range<u128>) -> Record {
+    let mut patch = Patch::default();
+    ids.for_each(|raw| patch.put(ElementId { kind: ElementKind::Hash, raw }, b"field", &[0; 1_000]));
+    let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
+    Record::from_row(&Row {
+        key,
+        cell: Cell::Patch,
+        version: version(1),
+        expiry: None,
+        body: Body::Value(&patch),
+    })
+}
+
+/// Starts a read of a large hash during a rolling restart: one replica is stale, and another is down. The stale
+/// replica agrees with this node, and the fallback stores `fallback_record`. Returns the IDs of both peers.
+fn read_during_rolling_restart(fallback_record: &Record) -> (Harness, Tag, [u64; 2]) {
+    let (mut harness, [stale, down], [fallback, _]) = harness();
+    harness.core.set_hint_targets(NodeId(fallback), hint_targets(&[stale, down]));
+    harness.disconnect(down);
+    harness.shell.record = Some(hash(0..100));
+    let tag = harness.read(QUORUM);
+    harness.reply_as_replica(stale, &hash(0..100));
+    harness.reply_as_replica(fallback, fallback_record);
+    assert_eq!(contacted_peers(&harness), [fallback], "only the fallback's record is fetched");
+    (harness, tag, [stale, fallback])
+}
+
+#[test]
+fn a_large_collection_is_not_transferred_if_the_replicas_have_the_rows_of_the_fallback() {
+    let (mut harness, tag, [_, fallback]) = read_during_rolling_restart(&hash(0..2));
+    harness.reply_as_replica(fallback, &hash(0..2));
+    assert_eq!(harness.outcome(tag), Outcome::Record(hash(0..100)));
+    assert_eq!(contacted_peers(&harness), [0; 0]);
+}
+
+#[test]
+fn a_write_that_reaches_the_fallback_during_a_read_costs_one_digest_retry() {
+    let (mut harness, tag, [stale, fallback]) = read_during_rolling_restart(&hash(99..100));
+    harness.shell.record = Some(hash(0..101));
+    harness.reply_as_replica(fallback, &hash(99..101));
+    assert!(matches!(harness.pending_requests(stale)[..], [(_, Message::Digest { .. })]));
+    harness.reply_as_replica(stale, &hash(0..101));
+    assert_eq!(harness.outcome(tag), Outcome::Record(hash(0..101)));
+    assert_eq!(contacted_peers(&harness), [0; 0]);
+}
+
+#[test]
+fn a_row_that_only_the_fallback_has_is_repaired_without_sending_the_fallback_the_collection() {
+    let (mut harness, tag, [stale, fallback]) = read_during_rolling_restart(&hash(100..101));
+    harness.reply_as_replica(fallback, &hash(100..101));
+    for _ in 0..50 {
+        if contacted_peers(&harness) == [stale] {
+            harness.reply_as_replica(stale, &hash(0..100));
+        }
+        harness.advance_ms(2);
+    }
+    harness.commit_batch();
+    assert_eq!(harness.outcome(tag), Outcome::Record(hash(0..101)));
+    assert_eq!(contacted_peers(&harness), [0; 0]);
 }
