@@ -72,7 +72,7 @@ pub trait Host: AttemptHost + Clone + 'static {
         written_keys: &[KeyBuf],
     ) -> impl Future<Output = Result<(), Reply>>;
 
-    /// Runs `request` through [`Executor::run_here`](crate::Executor::run_here) at `destination`, and returns
+    /// Runs `request` through [`Executor::serve`](crate::Executor::serve) at `destination`, and returns
     /// the replies. If there is no response, returns an error reply for every transaction.
     fn forward(&self, destination: Destination, request: &Request) -> impl Future<Output = Vec<Reply>>;
 

@@ -153,10 +153,10 @@ pub struct Request {
     pub transactions: SmallVec<[Rc<Transaction>; 1]>,
     /// The client's node, and when it forwarded the request. `None` as long as the request has not left the
     /// client's node.
-    pub(crate) forwarded_by: Option<ForwardedBy>,
+    pub forwarded_by: Option<ForwardedBy>,
     pub(crate) batching: Batching,
-    /// Whether the request has been moved to the primary of a large collection that it accesses. It then
-    /// stays on that node.
+    /// Whether the request has been moved to the primary of a large collection that it accesses, or another
+    /// node has declined it. It then stays on the current node.
     pub(crate) is_pinned: bool,
     /// How many times the request has waited for another batch, or moved to the worker that runs that batch.
     pub(crate) deferral_count: u8,

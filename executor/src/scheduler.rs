@@ -128,14 +128,33 @@ impl<H: Host> Executor<H> {
         }
         // A delayed request commits only if the client's node confirms that it is still waiting for the
         // reply.
-        let _awaited = request.forwarded_by.is_none().then(|| self.awaited.insert(request.part_id));
+        let forwarded_by = request.forwarded_by;
+        let _awaited = forwarded_by.is_none().then(|| self.awaited.insert(request.part_id));
         request.forwarded_by.get_or_insert_with(|| ForwardedBy { node: local_node, at: host.time().wall });
-        host.forward(Destination::Node(node), &request).await
+        let replies = host.forward(Destination::Node(node), &request).await;
+        if !replies.is_empty() {
+            return replies;
+        }
+        // The node has declined the request.
+        self.run_here(host, Request { forwarded_by, is_pinned: true, ..request }).await
     }
 
-    /// Runs `request`, which has been routed to this node. Returns the replies for a non-empty prefix of its
-    /// transactions. The other transactions have had no effect, and must be submitted again.
-    pub async fn run_here(self: &Rc<Self>, host: &H, mut request: Request) -> Vec<Reply> {
+    /// Runs `request`, which another node or worker has forwarded. Returns the replies for a prefix of its
+    /// transactions. The other transactions have had no effect.
+    ///
+    /// A node that has just started may *decline* the request of another node, by returning no replies. That
+    /// node then runs the request itself, so that its client receives no error.
+    pub async fn serve(self: &Rc<Self>, host: &H, request: Request) -> Vec<Reply> {
+        let now = host.time();
+        if request.forwarded_by.is_some() && host.inspect(|core| core.is_warming_up(now, request.keys())) {
+            return Vec::new();
+        }
+        self.run_here(host, request).await
+    }
+
+    /// Runs `request`, which has been routed to this node. Returns the replies for a prefix of its
+    /// transactions. The prefix can be empty only if another node has forwarded the request.
+    async fn run_here(self: &Rc<Self>, host: &H, mut request: Request) -> Vec<Reply> {
         if request.requires(TransactionFlags::CONNECTION) || request.memory_bytes() > SHARED_REQUEST_BYTES_MAX
         {
             request.batching = request.batching.max(Batching::ByKey);

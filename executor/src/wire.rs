@@ -138,10 +138,10 @@ pub fn put_replies(out: &mut Vec<u8>, replies: &[Reply], resp: Resp) {
 /// and blocking commands examine them. Any other reply stays encoded, as a [`Reply::Raw`].
 ///
 /// # Errors
-/// [`Malformed`] unless there is at least one reply, and at most one for each transaction.
+/// [`Malformed`] if there are more replies than transactions.
 pub fn read_replies(reader: &mut Reader<'_>, request: &Request) -> Result<Vec<Reply>, Malformed> {
     let mut replies = Vec::with_capacity(request.transactions.len());
-    while replies.len() < request.transactions.len() {
+    while replies.len() < request.transactions.len() && reader.expect_end().is_err() {
         let length = usize::try_from(reader.u64()?).map_err(|_| Malformed)?;
         replies.push(match reader.bytes(length)? {
             [b'-', error @ ..] => Reply::error(String::from_utf8_lossy(error.trim_ascii_end()).into_owned()),
@@ -149,11 +149,8 @@ pub fn read_replies(reader: &mut Reader<'_>, request: &Request) -> Result<Vec<Re
             b"*-1\r\n" => Reply::NullArray,
             bytes => Reply::Raw(bytes.to_vec()),
         });
-        if reader.expect_end().is_ok() {
-            return Ok(replies);
-        }
     }
-    Err(Malformed)
+    reader.expect_end().map(|()| replies)
 }
 
 #[cfg(test)]
@@ -205,9 +202,9 @@ mod tests {
     }
 
     #[test]
-    fn a_response_has_at_least_one_reply_and_at_most_one_per_transaction() {
+    fn a_response_has_at_most_one_reply_per_transaction() {
         let mut bytes = Vec::new();
-        assert_eq!(read_replies(&mut Reader::new(&bytes), &request(1)), Err(Malformed));
+        assert_eq!(read_replies(&mut Reader::new(&bytes), &request(1)), Ok(Vec::new()));
         put_replies(&mut bytes, &[Reply::error("ERR no"), Reply::Integer(1)], Resp::Two);
         let replies = vec![Reply::error("ERR no"), Reply::Raw(b":1\r\n".to_vec())];
         assert_eq!(read_replies(&mut Reader::new(&bytes), &request(3)), Ok(replies));

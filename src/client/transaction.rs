@@ -306,9 +306,11 @@ fn respond(worker: &Rc<Worker>, origin: RequestOrigin, response: Vec<u8>) {
 async fn run_forwarded(cx: &CommandContext, request: Request) -> Vec<Reply> {
     let users = &cx.shared().users;
     if cx.user().is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
-        return vec![Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(cx.node())))];
+        let error = Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(cx.node())));
+        // Decline the request of another node, which knows the user and can run the request itself.
+        return Vec::from_iter(request.forwarded_by.is_none().then_some(error));
     }
-    cx.connections().executor.run_here(cx, request).await
+    cx.connections().executor.serve(cx, request).await
 }
 
 /// Waits for `execution`, and periodically tells a forwarding node that its request is still in progress.

@@ -136,3 +136,26 @@ fn a_transaction_that_timed_out_does_not_run_when_its_frozen_primary_resumes() {
         assert_eq!(clients[0].run(&format!("GET a{key}")), Reply::bulk("new"));
     }
 }
+
+/// A node that has just started is already the primary of its keys, but cannot run transactions yet.
+#[test]
+fn transactions_on_the_other_nodes_succeed_while_a_node_starts() {
+    let mut cluster = Cluster::start(5);
+    for _ in 0..5 {
+        cluster.nodes[4].kill();
+        cluster.wait_until_marked_down(&[4]);
+        let is_done = &AtomicBool::new(false);
+        thread::scope(|scope| {
+            for (node, mut client) in Vec::from_iter((0..4).map(|node| (node, cluster.client(node)))) {
+                scope.spawn(move || {
+                    for key in (0..100_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                        assert_eq!(client.run(&format!("MSET a{node}:{key} v b{node}:{key} v")), Reply::ok());
+                    }
+                });
+            }
+            cluster.nodes[4].restart();
+            cluster.wait_until_ready();
+            is_done.store(true, Ordering::Relaxed);
+        });
+    }
+}

@@ -86,6 +86,14 @@ impl Coordinator {
         self.env.clock.is_trusted()
     }
 
+    /// Whether a transaction on `keys` may fail only because this node has just started or resumed: the node
+    /// has not checked its clock yet, or has not yet connected to a majority of each key's replicas.
+    pub fn is_warming_up<'k>(&self, now: Now, mut keys: impl Iterator<Item = KeyRef<'k>>) -> bool {
+        !self.is_clock_trusted()
+            || !self.env.is_liveness_known(now.mono)
+                && keys.any(|key| !self.env.replicas(key, QuorumMode::Strict).has_live_majority())
+    }
+
     /// This node's current [actor ID](super::CoordinatorConfig::actor).
     pub fn actor(&self) -> u64 {
         self.env.config.actor.current()

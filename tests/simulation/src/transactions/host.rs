@@ -174,7 +174,7 @@ impl SimHost {
         }
         let request = wire::decode_request(bytes).expect("a forwarded request is well-formed");
         let (resp, mut response) = (request.options.resp, Vec::new());
-        wire::put_replies(&mut response, &executor.run_here(self, request).await, resp);
+        wire::put_replies(&mut response, &executor.serve(self, request).await, resp);
         response
     }
 
