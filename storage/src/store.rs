@@ -89,7 +89,7 @@ pub struct Store {
     /// The highest timestamp of any row. After a restart, it starts at `clock_ceiling`, which may be higher.
     newest: AtomicU64,
     timestamp_bounds: TimestampBounds,
-    failover_ceiling: failover::FailoverCeiling,
+    fences: failover::Fences,
     changes: ChangeLog,
     expiry_log: ExpiryLog,
     /// Rows of this node's own counter and sibling cells that a full disk rejected. They are written later.
@@ -156,7 +156,7 @@ impl Store {
             flush_versions.install(flush_version::decode(&bytes)?);
         }
         let clock_ceiling = metadata::read_timestamp(engine.as_ref(), META_CLOCK_CEILING)?;
-        let failover_ceiling = failover::FailoverCeiling::open(engine.as_ref())?;
+        let fences = failover::Fences::open(engine.as_ref())?;
         let version_bound = if clock_ceiling == Hlc::ZERO {
             Version::ZERO
         } else {
@@ -186,7 +186,7 @@ impl Store {
             keys_in_filter: AtomicUsize::default(),
             newest: AtomicU64::new(clock_ceiling.0),
             timestamp_bounds: TimestampBounds::new(clock_ceiling),
-            failover_ceiling,
+            fences,
             changes: ChangeLog::default(),
             expiry_log: ExpiryLog::disabled(),
             rejected_rows: Mutex::default(),

@@ -1,10 +1,9 @@
-//! In-memory upper bounds on four timestamps of each key, which are available without reading the key:
+//! In-memory upper bounds on three timestamps of each key, which are available without reading the key:
 //!
 //! - the key's latest write of a string, a tombstone or collection elements (a later write needs a higher
 //!   timestamp);
 //! - its latest read-modify-write (RMW), which may not be stored yet;
-//! - its latest RMW with an unknown outcome (rare), whose row other replicas may or may not have;
-//! - its latest failover (rare): a new primary has taken over the RMWs that were requested up to this time.
+//! - its latest RMW with an unknown outcome (rare), whose row other replicas may or may not have.
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
@@ -16,9 +15,8 @@ use crate::version::Hlc;
 /// happens to only about 2 in 100,000 writes.
 const BUCKET_INDEX_BITS: u32 = 16;
 
-/// Number of buckets for the rare events (failovers and unknown outcomes): few enough to stay in the CPU
-/// cache.
-const RARE_BUCKETS: usize = 1 << u8::BITS;
+/// Number of buckets for unknown outcomes: few enough to stay in the CPU cache. A collision costs one retry.
+const UNKNOWN_OUTCOME_BUCKETS: usize = 1 << u8::BITS;
 
 /// The highest timestamp of any recorded write and of any RMW, per bucket of keys. A bound is never too low
 /// for a key. It can be too high if another key in the bucket has a higher timestamp. It can also be too high
@@ -26,35 +24,9 @@ const RARE_BUCKETS: usize = 1 << u8::BITS;
 #[derive(Debug)]
 pub(crate) struct TimestampBounds {
     /// The store-wide upper bound on timestamps at startup. No bound is lower than this.
-    initial_bound: Hlc,
+    pub(crate) initial_bound: Hlc,
     buckets: Box<[Bucket]>,
-    failovers: RareEvents,
-    unknown_outcomes: RareEvents,
-}
-
-/// The highest timestamp of a rare event, per bucket of keys.
-#[derive(Debug)]
-struct RareEvents([AtomicU64; RARE_BUCKETS]);
-
-impl RareEvents {
-    const fn new() -> RareEvents {
-        RareEvents([const { AtomicU64::new(0) }; RARE_BUCKETS])
-    }
-
-    fn raise(&self, hash: u64, hlc: Hlc) {
-        if let Some(bucket) = self.bucket(hash) {
-            bucket.fetch_max(hlc.0, Ordering::SeqCst);
-        }
-    }
-
-    fn upper_bound(&self, hash: u64) -> Hlc {
-        Hlc(self.bucket(hash).map_or(0, |bucket| bucket.load(Ordering::Acquire)))
-    }
-
-    fn bucket(&self, hash: u64) -> Option<&AtomicU64> {
-        let [bucket, ..] = hash.to_le_bytes();
-        self.0.get(usize::from(bucket))
-    }
+    unknown_outcomes: [AtomicU64; UNKNOWN_OUTCOME_BUCKETS],
 }
 
 #[derive(Debug, Default)]
@@ -69,8 +41,7 @@ impl TimestampBounds {
         TimestampBounds {
             initial_bound,
             buckets: std::iter::repeat_with(Bucket::default).take(1 << BUCKET_INDEX_BITS).collect(),
-            failovers: RareEvents::new(),
-            unknown_outcomes: RareEvents::new(),
+            unknown_outcomes: [const { AtomicU64::new(0) }; UNKNOWN_OUTCOME_BUCKETS],
         }
     }
 
@@ -109,31 +80,20 @@ impl TimestampBounds {
         self.read_bound(hash, |bucket| &bucket.latest_rmw)
     }
 
-    /// Records a primary failover: another node executes the RMWs of the key with `hash` that were requested
-    /// up to `requested_at`.
-    pub(crate) fn record_failover(&self, hash: u64, requested_at: Hlc) {
-        self.failovers.raise(hash, requested_at);
-    }
-
-    /// Upper bound on the request times of the key's RMWs that another node has taken over.
-    pub(crate) fn failed_over_until(&self, hash: u64) -> Hlc {
-        self.initial_bound.max(self.latest_recorded_failover(hash))
-    }
-
-    /// Like [`TimestampBounds::failed_over_until`], for the failovers since startup.
-    pub(crate) fn latest_recorded_failover(&self, hash: u64) -> Hlc {
-        self.failovers.upper_bound(hash)
-    }
-
     /// Records an RMW with an unknown outcome: its row has the timestamp `hlc`, and other replicas may have
     /// stored that row or may still receive it.
     pub(crate) fn record_unknown_outcome(&self, hash: u64, hlc: Hlc) {
-        self.unknown_outcomes.raise(hash, hlc);
+        self.unknown_outcome_bucket(hash).fetch_max(hlc.0, Ordering::SeqCst);
     }
 
     /// Upper bound on the timestamps of the key's RMWs with an unknown outcome.
     pub(crate) fn unknown_outcomes(&self, hash: u64) -> Hlc {
-        self.initial_bound.max(self.unknown_outcomes.upper_bound(hash))
+        self.initial_bound.max(Hlc(self.unknown_outcome_bucket(hash).load(Ordering::Acquire)))
+    }
+
+    fn unknown_outcome_bucket(&self, hash: u64) -> &AtomicU64 {
+        let [bucket, ..] = hash.to_le_bytes();
+        self.unknown_outcomes.get(usize::from(bucket)).expect("there is a bucket for each value of a byte")
     }
 
     fn read_bound(&self, hash: u64, field: impl Fn(&Bucket) -> &AtomicU64) -> Hlc {
