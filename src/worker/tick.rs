@@ -288,7 +288,10 @@ async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }:
         ok_or_log(blocking(move || store.warm_cache(key.key())).await, "load a large collection");
         return;
     }
-    let read = monitored_read(&worker, move |store| ok_or_log(store.read(key.key()), "read from disk"));
+    let read = async {
+        let _guard = worker.node().collection_load_lock.lock().await;
+        monitored_read(&worker, move |store| ok_or_log(store.read(key.key()), "read from disk")).await
+    };
     let record = large::with_progress_reports(&worker, completion, || true, read).await;
     worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, completion, record));
 }

@@ -165,3 +165,34 @@ fn large_and_slow_transactions_succeed_while_one_of_their_keys_is_overwritten_co
         }
     });
 }
+
+#[test]
+fn another_key_is_read_from_disk_while_many_collections_wait_to_be_loaded() {
+    const COLLECTION_COUNT: usize = 48;
+    let _guard = run_exclusively();
+    let mut cluster = Cluster::start_with(1, &["--workers", "1"]);
+    let members = String::from_iter((0..20_000).map(|member| format!(" {member} {member}")));
+    let mut client = cluster.client(0);
+    for key in 0..COLLECTION_COUNT {
+        assert_eq!(client.run(&format!("ZADD {key}{members}")), Reply::Integer(20_000));
+    }
+    // A string of this size is always read on a disk thread.
+    client.call(&[b"SET", b"string", &random_bytes(1, 2 * MEGABYTE)]);
+    cluster.nodes[0].terminate();
+    cluster.nodes[0].restart();
+    let (mut client, (sender, loads)) = (cluster.nodes[0].client_when_ready(), std::sync::mpsc::channel());
+    thread::scope(|scope| {
+        for key in 0..COLLECTION_COUNT {
+            let (mut client, sender) = (cluster.client(0), sender.clone());
+            scope.spawn(move || sender.send(client.run(&format!("ZCARD {key}"))).unwrap());
+        }
+        drop(sender);
+        assert_eq!(Vec::from_iter(loads.iter().take(4)), vec![Reply::Integer(20_000); 4]);
+        let (mut load_count, mut read_count) = (0, 0);
+        while read_count < 7 && load_count < COLLECTION_COUNT / 2 {
+            assert!(matches!(client.run("GET string"), Reply::Bulk(_)));
+            (load_count, read_count) = (load_count + loads.try_iter().count(), read_count + 1);
+        }
+        assert_eq!(read_count, 7, "the reads have waited for {load_count} loads");
+    });
+}
