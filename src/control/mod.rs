@@ -337,23 +337,14 @@ impl ControlShell {
 /// *Replays* a hint for hinted handoff: sends the record of the hint's key to `target`, the node that missed
 /// a write, and reports the result to the control plane.
 async fn replay_hint(worker: Rc<Worker>, target: NodeId, hint: Hint) {
-    if defer_to_anti_entropy(&worker.node().store, &hint).await {
+    let outcome = if defer_to_anti_entropy(&worker.node().store, &hint).await {
         // Anti-entropy will deliver the key, so report the hint as delivered, with an empty record.
-        return worker.node().notify_control(ControlInput::HintReplayed {
-            target,
-            hint,
-            record: Some(Record::ABSENT),
-        });
-    }
-    let first_missed_at = worker.node().store.first_missed(target.0, hint.key());
-    let pending_outcome = worker.execute(|core, shell, now, tag| {
-        core.replay(shell, now, tag, (target, first_missed_at), hint.key());
-    });
-    let record = match pending_outcome.await {
-        Outcome::Replayed(record) => Some(record),
-        _ => None,
+        Outcome::Replayed(Record::ABSENT)
+    } else {
+        let missed = (target, worker.node().store.first_missed(target.0, hint.key()));
+        worker.execute(|core, shell, now, tag| core.replay(shell, now, tag, missed, hint.key())).await
     };
-    worker.node().notify_control(ControlInput::HintReplayed { target, hint, record });
+    worker.node().notify_control(ControlInput::HintReplayed { target, hint, outcome });
 }
 
 /// If the hint's key is a collection that does not fit in memory, marks its slot for repair and returns

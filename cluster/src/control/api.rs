@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{EvictionSample, Hint, Hlc, Record, SlotSet, StorageError};
+use gyre_storage::{EvictionSample, Hint, Hlc, SlotSet, StorageError};
 
 use super::bootstrap::SeedEvent;
 use super::job::{JobResult, StorageJob};
@@ -16,6 +16,7 @@ use crate::gossip::{DownCause, GossipSettings, HintTargetSet, PeerView};
 use crate::hints::{HINT_WINDOW_DEFAULT, HintTargetStatus, REPLAY_RATE_DEFAULT};
 use crate::message::ClockReading;
 use crate::node::NodeId;
+use crate::outcome::Outcome;
 use crate::paxos::ProposalStatus;
 use crate::repair::{REPAIR_INTERVAL_DEFAULT, REPAIR_RATE_DEFAULT, RepairError, RepairStatus, TransferStats};
 use crate::ring::Ring;
@@ -158,8 +159,8 @@ pub enum ControlInput {
     HintReplayed {
         target: NodeId,
         hint: Hint,
-        /// The record that the target now holds; `None` if the target did not acknowledge the record.
-        record: Option<Record>,
+        /// The outcome of [`Coordinator::replay`](crate::coordinator::Coordinator::replay).
+        outcome: Outcome,
     },
     /// [`ControlEffect::Evict`] has completed and deleted `key_count` keys.
     Evicted { key_count: u64 },

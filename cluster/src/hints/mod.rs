@@ -20,8 +20,8 @@
 //! token bucket limits the combined rate, so that the load on this node, the targets and the network is
 //! predictable, however large the backlog is. Since all members may hold hints for the same target, this node
 //! sends to each target at no more than the configured rate divided by the number of other members (Cassandra
-//! divides its throttle in the same way). Failures cause exponential backoff. No replay state is persisted: a
-//! restarted node pages through the remaining hints.
+//! divides its throttle in the same way). Records that are sent but not acknowledged cause exponential
+//! backoff. No replay state is persisted: a restarted node pages through the remaining hints.
 //!
 //! This is a state machine. The shell calls [`step`](HintedHandoff::step) periodically (see
 //! [`next_step_delay`](HintedHandoff::next_step_delay)) and whenever an effect has completed, and performs
@@ -40,6 +40,7 @@ use gyre_storage::{Hint, HintExpiryPass, HintStats, Hlc, Record, is_same_process
 
 use crate::actor::has_own_cell;
 use crate::node::NodeId;
+use crate::outcome::{Failure, Outcome};
 use crate::ring::Ring;
 use crate::time::{MonoMicros, Now, millis};
 use target::Target;
@@ -305,9 +306,13 @@ impl HintedHandoff {
         self.target(target).on_page(now, hints, PAGE_HINTS);
     }
 
-    /// Handles the result of a replay. `record` is the record that `target` acknowledged, or `None` if no
-    /// acknowledgment arrived.
-    pub fn on_response(&mut self, now: MonoMicros, target: NodeId, hint: Hint, record: Option<Record>) {
+    /// Handles the `outcome` of [`Coordinator::replay`](crate::coordinator::Coordinator::replay).
+    pub fn on_response(&mut self, now: MonoMicros, target: NodeId, hint: Hint, outcome: Outcome) {
+        let record = match outcome {
+            Outcome::Replayed(record) => Some(record),
+            Outcome::Failed(Failure::Unavailable { .. }) => return self.target(target).on_unreachable(now),
+            _ => None,
+        };
         let is_replica = self.ring.is_replica(self.config.node, hint.key().slot());
         if record.is_some() && !is_replica && hint.sequence >= self.settled_below {
             return self.target(target).retain_hint(&hint);

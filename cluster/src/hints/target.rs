@@ -16,8 +16,8 @@ const IN_FLIGHT_MAX: usize = 32;
 /// Backoff after a target's first failure; it doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Delay before retrying hints that [`Target::next_hint`] has skipped because they have been delivered but
-/// must not be deleted yet.
+/// Delay before retrying hints that were skipped, either because they have been delivered but must not be
+/// deleted yet, or because the target was unreachable.
 const SKIPPED_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The period over which the replay rate is measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
@@ -224,6 +224,15 @@ impl Target {
         self.in_flight = self.in_flight.saturating_sub(1);
         self.consecutive_failures = 0;
         self.retained_hints.insert(hint.sequence);
+    }
+
+    /// Handles a replay that the coordinator has not sent, because the target is unresponsive. The coordinator
+    /// notices a network partition seconds before the failure detector marks the target down. Backing off
+    /// during that time would save no load, and would delay the handoff after the partition has healed.
+    pub(super) fn on_unreachable(&mut self, now: MonoMicros) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.paused_until = self.paused_until.max(now + SKIPPED_RETRY_DELAY);
+        self.rewind_page();
     }
 
     pub(super) fn on_response(&mut self, now: MonoMicros, delivered: Option<DeliveredHint>) {

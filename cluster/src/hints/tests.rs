@@ -10,6 +10,7 @@ use proptest::prelude::*;
 
 use super::{DeliveredHint, HintedHandoff, REPLAY_RATE_DEFAULT, ReplayConfig, ReplayEffect};
 use crate::node::NodeId;
+use crate::outcome::{Failure, Outcome};
 use crate::ring::{Ring, RingMember};
 use crate::time::{MonoMicros, Now};
 
@@ -137,7 +138,9 @@ impl World {
             let received = self.received.entry(target).or_default().entry(hint.key.clone()).or_default();
             *received = received.merge(record);
         }
-        self.handoff.on_response(self.now.mono, target, hint, record);
+        let outcome =
+            record.map_or(Outcome::Failed(Failure::Timeout { needed: 1, acked: 0 }), Outcome::Replayed);
+        self.handoff.on_response(self.now.mono, target, hint, outcome);
     }
 
     fn advance_time(&mut self, ms: u64) {
@@ -438,6 +441,26 @@ fn a_flapping_link_causes_exponential_backoff() {
         world.advance_time(1_000);
     }
     assert!(world.received.contains_key(&target), "replay resumes within a minute of the last failure");
+}
+
+#[test]
+fn replay_resumes_at_once_after_a_partition_that_the_failure_detector_has_not_reported() {
+    let mut world = World::new(3);
+    world.write("k", 1, &[NodeId(2)]);
+    world.handoff.peer_up(NodeId(2));
+    let mut attempt_count = 0;
+    for _ in 0..800 {
+        world.advance_time(10);
+        world.step();
+        for (target, hint) in std::mem::take(&mut world.in_flight) {
+            let outcome = Outcome::Failed(Failure::Unavailable { needed: 1, alive: 0 });
+            world.handoff.on_response(world.now.mono, target, hint, outcome);
+            attempt_count += 1;
+        }
+    }
+    assert!((1..=40).contains(&attempt_count), "{attempt_count} attempts in 8 s");
+    world.run(30);
+    assert_eq!(world.pending_hints(), 0);
 }
 
 proptest! {

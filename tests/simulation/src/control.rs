@@ -289,8 +289,7 @@ impl Node {
         let sequence_number = tag.0 & ((1 << NODE_INDEX_SHIFT) - 1);
         let Some(Process { control, .. }) = &mut self.process else { return };
         let Some((target, hint)) = control.replays.remove(&sequence_number) else { return };
-        let record = if let Outcome::Replayed(record) = outcome { Some(record) } else { None };
-        self.step_control(env, ControlInput::HintReplayed { target, hint, record });
+        self.step_control(env, ControlInput::HintReplayed { target, hint, outcome });
     }
 
     /// Runs store maintenance. If the store has failed, filled up or recovered, notifies the workers and the
