@@ -96,8 +96,9 @@ pub(crate) enum Interruption {
     /// A read has failed or a limit was exceeded. The transaction that caused the failure receives this
     /// error.
     Failed(Reply),
-    /// The running transaction has timed out, or its script was killed. It does not run again.
-    Stopped,
+    /// The running transaction has timed out, or its script was killed. It receives this error, and does
+    /// not run again.
+    Stopped(Reply),
     /// The attempt must run again, and read at the client's consistency level.
     StaleRead,
     /// The attempt needs this large collection, which this node does not store.
@@ -365,9 +366,9 @@ impl<S: Default> Attempt<S> {
     }
 
     /// Discards the writes of the running transaction, which has timed out or whose script was killed. Its
-    /// reply is final, and the other transactions of the batch run again.
-    pub fn stop_transaction(&self) {
-        self.interruption.replace(Some(Interruption::Stopped));
+    /// reply is `error`, and the other transactions of the batch run again.
+    pub fn stop_transaction(&self, error: Reply) {
+        self.interruption.replace(Some(Interruption::Stopped(error)));
     }
 
     /// Interrupts the attempt, so that the batch runs again with reads at the client's consistency level.

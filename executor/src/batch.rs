@@ -134,17 +134,19 @@ impl<H: Host> Batch<'_, H> {
             let may_move = self.may_move();
             let attempt =
                 Rc::new(Attempt::new(host.time(), self.levels.read_level(), self.read_source, may_move));
-            if self.batching != Batching::ByReplicas || self.entries.len() == 1 {
+            let is_canceled = if self.batching != Batching::ByReplicas || self.entries.len() == 1 {
                 self.execute(&attempt).await;
-            } else if let Either::Right(_) =
-                select(pin!(self.execute(&attempt)), pin!(host.sleep(SHARED_DURATION_MAX))).await
-            {
-                return BatchResult::TooSlow;
-            }
+                false
+            } else {
+                let (execution, timer) =
+                    (pin!(self.execute(&attempt)), pin!(host.sleep(SHARED_DURATION_MAX)));
+                matches!(select(execution, timer).await, Either::Right(_))
+            };
             match attempt.interruption.take() {
+                Some(Interruption::Stopped(error)) => return self.remove_stopped_transaction(error),
+                _ if is_canceled => return BatchResult::TooSlow,
                 Some(Interruption::Failed(error)) => return BatchResult::Failed(error),
                 Some(Interruption::RemoteCollection(key)) => return BatchResult::RemoteCollection(key),
-                Some(Interruption::Stopped) => return self.remove_stopped_transaction(),
                 Some(Interruption::StaleRead) => {
                     // Reads at the client's level wait for other transactions, which may need these locks.
                     self.retry_id.into_iter().for_each(|retry_id| host.release_retry_locks(retry_id));
@@ -195,6 +197,9 @@ impl<H: Host> Batch<'_, H> {
                 }
                 attempt.begin_transaction(now);
                 let reply = host.run(attempt, request, transaction).await;
+                if matches!(*attempt.interruption.borrow(), Some(Interruption::Stopped(_))) {
+                    return;
+                }
                 reply_bytes += reply.memory_bytes();
                 replies.push(reply);
                 now = host.time();
@@ -218,15 +223,13 @@ impl<H: Host> Batch<'_, H> {
         }
     }
 
-    /// Removes the transaction that ran last, and the later ones of its request.
-    fn remove_stopped_transaction(&mut self) -> BatchResult {
-        let mut entries = self.entries.iter_mut().enumerate().rev();
-        let stopped = entries.find_map(|(entry_index, entry)| {
-            let reply = entry.replies.pop()?;
-            entry.request.transactions.truncate(entry.replies.len());
-            Some(BatchResult::Stopped { entry_index, reply })
-        });
-        stopped.expect("a transaction has run")
+    /// Removes the first transaction that has no reply, and the later ones of its request.
+    fn remove_stopped_transaction(&mut self, reply: Reply) -> BatchResult {
+        let mut entries = self.entries.iter_mut().enumerate();
+        let unfinished = entries.find(|(_, entry)| entry.replies.len() < entry.request.transactions.len());
+        let (entry_index, entry) = unfinished.expect("a transaction was running");
+        entry.request.transactions.truncate(entry.replies.len());
+        BatchResult::Stopped { entry_index, reply }
     }
 
     /// Fails the forwarded requests that were delayed, and for which the client's node is [no longer

@@ -100,8 +100,8 @@ async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Tran
         replies.push(reply);
         let now = cx.time().mono;
         if now.since(attempt.started_at().mono) >= cx.node().config.load().script_timeout() {
-            attempt.stop_transaction();
-            return Reply::error(TIMED_OUT);
+            attempt.stop_transaction(Reply::error(TIMED_OUT));
+            break;
         }
         attempt.yield_if_due(cx, now).await;
     }

@@ -281,3 +281,24 @@ fn function_libraries_take_bounded_memory() {
         (0..2_000).map(|number| load(number, 32_000)).find(|reply| matches!(reply, Reply::Error(_)));
     assert!(rejection.unwrap().error().starts_with("OOM the function libraries"));
 }
+
+#[test]
+fn a_successful_script_kill_stops_a_script_that_is_still_compiling_or_about_to_finish() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    // Some of these connections are served by the other worker, concurrently with the script.
+    let mut operators = Vec::from_iter((0..8).map(|_| cluster.client(0)));
+    let mut kill_count = 0;
+    for round in 0..400 {
+        let script =
+            format!("local n = {round} {} return redis.call('SET', KEYS[1], n)", "n = n + 1 ".repeat(2_000));
+        let (key, operator) = (format!("key:{round}"), &mut operators[round % 8]);
+        client.send_raw(&encode(&[b"EVAL", script.as_bytes(), b"1", key.as_bytes()])).unwrap();
+        let is_killed = (0..20).any(|_| operator.run("SCRIPT KILL") == Reply::ok());
+        let reply = client.receive().unwrap();
+        assert_eq!(matches!(reply, Reply::Error(_)), is_killed, "{reply:?}");
+        assert_eq!(client.run(&format!("EXISTS {key}")), Reply::Integer((!is_killed).into()));
+        kill_count += usize::from(is_killed);
+    }
+    assert!(kill_count > 0, "no SCRIPT KILL has found a script");
+}

@@ -3,6 +3,8 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use gyre_executor::Attempt;
+use gyre_protocol::Reply;
 use gyre_scripting::{ScriptCode, Sha};
 use parking_lot::Mutex;
 use slab::Slab;
@@ -60,23 +62,35 @@ impl RunningScript {
 #[derive(Default)]
 pub struct RunningScripts(Mutex<Slab<Arc<RunningScript>>>);
 
-/// Keeps a script in [`RunningScripts`] until this guard is dropped.
-pub struct Registration<'a> {
+/// Keeps a script in [`RunningScripts`] until this guard is dropped. If the script has been told to stop by
+/// then, the guard stops its transaction. The script itself may never notice, because it can finish or be
+/// canceled first, and its transaction would then commit or run again.
+pub struct Registration<'a, S: Default> {
+    transaction: Option<&'a Attempt<S>>,
     running_scripts: &'a RunningScripts,
     index: usize,
     pub script: Arc<RunningScript>,
 }
 
-impl Drop for Registration<'_> {
+impl<S: Default> Drop for Registration<'_, S> {
     fn drop(&mut self) {
         self.running_scripts.0.lock().remove(self.index);
+        if let Some((transaction, reason)) = self.transaction.zip(self.script.stop_reason.get()) {
+            transaction.stop_transaction(Reply::error(reason.error()));
+        }
     }
 }
 
 impl RunningScripts {
-    /// Records that the script or function in `code` is running, as part of the transaction `request_id`, which
-    /// began at `started_at`.
-    pub fn register(&self, code: &ScriptCode, request_id: u64, started_at: Instant) -> Registration<'_> {
+    /// Records that the script or function in `code` is running, in `transaction`, which belongs to the
+    /// request `request_id` and began at `started_at`.
+    pub fn register<'a, S: Default>(
+        &'a self,
+        code: &ScriptCode,
+        transaction: Option<&'a Attempt<S>>,
+        request_id: u64,
+        started_at: Instant,
+    ) -> Registration<'a, S> {
         let (sha, function_name) = match code {
             ScriptCode::Script(source) | ScriptCode::CompileOnly(source) | ScriptCode::Library(source) => {
                 (source.sha(), None)
@@ -90,7 +104,12 @@ impl RunningScripts {
             started_at,
             stop_reason: OnceLock::new(),
         });
-        Registration { running_scripts: self, index: self.0.lock().insert(Arc::clone(&script)), script }
+        Registration {
+            transaction,
+            running_scripts: self,
+            index: self.0.lock().insert(Arc::clone(&script)),
+            script,
+        }
     }
 
     /// Stops all scripts, and returns whether there were any.

@@ -1,5 +1,7 @@
 //! Runs a script on a worker, in short time slices, so that the worker keeps serving other clients.
 
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gyre_commands::CommandError;
@@ -54,19 +56,17 @@ pub async fn run_to_completion(
     execute: impl AsyncFn(Vec<Vec<u8>>) -> Reply,
 ) -> Result<ScriptOutput, CommandError> {
     let interpreters = &cx.connections().interpreters;
-    let started_at = cx
-        .transaction()
+    let transaction = cx.transaction().map(Rc::as_ref);
+    let started_at = transaction
         .map_or_else(Instant::now, |transaction| cx.node().instant_of(transaction.started_at().mono));
-    let registration = cx.shared().scripts.running.register(&call.code, cx.request_id(), started_at);
-    let script = &*registration.script;
+    let registration =
+        cx.shared().scripts.running.register(&call.code, transaction, cx.request_id(), started_at);
+    let script = &*Arc::clone(&registration.script);
     let _permit = interpreters.permits.acquire().await;
     let mut execution = interpreters.take(cx)?.begin(call);
     let (mut input, mut slice_started_at, mut has_warned) = (ScriptInput::Continue, Instant::now(), false);
     loop {
         if let Some(reason) = script.stop_reason.get() {
-            if let Some(transaction) = cx.transaction() {
-                transaction.stop_transaction();
-            }
             input = ScriptInput::Stop(reason.error().into());
         }
         input = match execution.resume(input) {
@@ -75,6 +75,10 @@ pub async fn run_to_completion(
             ScriptStep::Done(mut output) => {
                 interpreters.put_back(output.interpreter.take());
                 output.logs.iter().for_each(write_log_line);
+                drop(registration);
+                if let Some(reason) = script.stop_reason.get() {
+                    output.result = Err(reason.error().into());
+                }
                 return Ok(*output);
             }
         };
