@@ -364,7 +364,8 @@ fn gyre_dev_with_tls_prints_working_connection_flags() {
         assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    assert_eq!(run_subcommand("status").matches("UN ").count(), 3);
+    let status = run_subcommand("status");
+    assert_eq!(status.matches("UN ").count(), 3, "{status}");
     // `gyre hot` connects to every node, so its success shows that the printed flags work for all nodes.
     run_subcommand("hot");
     assert!(Client::connect(first_port).try_run("PING").is_err());
