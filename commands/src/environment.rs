@@ -22,6 +22,8 @@ pub struct Wait<'a> {
     pub keys: &'a [&'a [u8]],
     /// The kind of collection that the command reads.
     pub kind: ElementKind,
+    /// The consumer group of `XREADGROUP`.
+    pub group: Option<&'a [u8]>,
     /// `None` means no limit.
     pub timeout: Option<Duration>,
 }

@@ -177,6 +177,8 @@ pub enum ErrorCode {
     WrongType,
     /// The command had no effect, and may succeed later.
     Unavailable,
+    /// The command may or may not have taken effect.
+    Timeout,
     BusyKey,
     NoAuth,
     NoPerm,
@@ -198,6 +200,7 @@ impl ErrorCode {
         match message.split_once(' ').unwrap_or((message, "")) {
             ("WRONGTYPE", _) => ErrorCode::WrongType,
             ("UNAVAILABLE", _) => ErrorCode::Unavailable,
+            ("TIMEOUT", _) => ErrorCode::Timeout,
             ("BUSYKEY", _) => ErrorCode::BusyKey,
             ("NOAUTH", _) => ErrorCode::NoAuth,
             ("NOPERM", _) => ErrorCode::NoPerm,
@@ -234,6 +237,7 @@ impl From<&CommandError> for ErrorCode {
                 | Failure::TransactionAborted
                 | Failure::BlockedByIntent,
             ) => ErrorCode::Unavailable,
+            CommandError::Cluster(Failure::Timeout { .. }) => ErrorCode::Timeout,
             _ => ErrorCode::Other,
         }
     }

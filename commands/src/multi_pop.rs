@@ -115,7 +115,7 @@ async fn blocking_pop(
         }
         Ok(None)
     };
-    let wait = Some(Wait { keys: &keys, kind, timeout });
+    let wait = Some(Wait { keys: &keys, kind, group: None, timeout });
     Ok(cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?.unwrap_or(Reply::NullArray))
 }
 
@@ -160,7 +160,7 @@ async fn blocking_mpop(cx: &dyn DynKeyspace, args: &OwnedArgs, ends: PopCommands
         // Skip one argument, so that the timeout is at index 0, where `mpop` expects the command name.
         Ok(Some(mpop(cx, args.args().from(1), ends).await?).filter(|reply| *reply != Reply::NullArray))
     };
-    let wait = Some(Wait { keys: &keys, kind: ends.kind, timeout });
+    let wait = Some(Wait { keys: &keys, kind: ends.kind, group: None, timeout });
     Ok(cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?.unwrap_or(Reply::NullArray))
 }
 

@@ -3,6 +3,9 @@
 //! A command first runs in its non-blocking form. If that finds nothing, the client joins a wait queue on the
 //! primary of each key ([`crate::worker::wait_queues`]), and retries when it is woken. Commands in a
 //! transaction never block.
+//!
+//! A blocked client also polls its keys, in case the primary has changed. A poll only reads: a write that
+//! times out has an unknown outcome, which the client would have to be told about even if its keys were empty.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -13,7 +16,7 @@ use futures_util::future::select_all;
 use gyre_commands::environment::{Environment, TryServe, Wait};
 use gyre_commands::error::ErrorCode;
 use gyre_commands::footprint::Footprint;
-use gyre_commands::stream::NEWEST_ENTRY;
+use gyre_commands::stream::{HAS_NEW_ENTRIES, NEWEST_ENTRY};
 use gyre_commands::{CommandError, Flags, Keyspace, table};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ElementKind;
@@ -25,7 +28,7 @@ use crate::client::rpc;
 use crate::client::state::{CommandContext, Connection};
 use crate::worker::wait_queues::WaitCondition;
 
-/// The delay before a retry after an `UNAVAILABLE` error.
+/// The delay before a retry after an error that had no effect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A timeout of this length or more is treated as unlimited, because adding it to the current time could
@@ -91,7 +94,7 @@ pub async fn try_once(
 pub async fn wait(
     cx: &CommandContext,
     request: &OwnedArgs,
-    Wait { keys, kind, timeout }: Wait<'_>,
+    target @ Wait { keys, kind, timeout, .. }: Wait<'_>,
     attempt: TryServe<'_>,
 ) -> Result<Option<Reply>, CommandError> {
     let footprint = Footprint::default();
@@ -106,39 +109,38 @@ pub async fn wait(
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
     let deadline = timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| Instant::now() + timeout);
     let mut unblocked = pin!(block(cx, &connection));
-    let attempt = async || {
+    let attempt = async |is_woken: bool| {
         // The user's ACL rules may have changed during the wait.
         cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
-        try_once(cx, request, attempt).await
+        if is_woken || poll(cx, target).await { try_once(cx, request, attempt).await } else { Ok(None) }
     };
     let is_ending = || cx.node().is_stopping.load(Ordering::Relaxed) || connection.has_disconnected();
     while !is_ending() {
-        let mut conditions = Vec::new();
+        let mut conditions = vec![WaitCondition { kind, last_seen_entry: None }; keys.len()];
+        let mut has_failed = false;
         if kind == ElementKind::Stream {
-            let read_and_retry = async {
-                for key in keys {
-                    let reply = Keyspace::query(cx, NEWEST_ENTRY, key, &[]).await?;
-                    let timestamp =
-                        if let Reply::Integer(timestamp) = reply { timestamp.cast_unsigned() } else { 0 };
-                    conditions.push(WaitCondition { kind, last_seen_entry: Some(timestamp) });
-                }
-                // The wait below ends only for entries that are newer than those just read. So retry first,
-                // in case an entry was added between the last attempt and that read.
-                attempt().await
-            };
-            let result = read_and_retry.await;
-            if ends_wait(cx, request, keys, kind, &result).await {
+            for (key, condition) in keys.iter().zip(&mut conditions) {
+                let Ok(Reply::Integer(timestamp)) = Keyspace::query(cx, NEWEST_ENTRY, key, &[]).await else {
+                    has_failed = true;
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    break;
+                };
+                condition.last_seen_entry = Some(timestamp.cast_unsigned());
+            }
+            // The wait below ends only for entries that are newer than those just read. So retry first, in
+            // case an entry was added between the last attempt and that read.
+            let result = attempt(false).await;
+            if ends_wait(cx, request, target, &result).await {
                 return result;
             }
-            if !matches!(result, Ok(None)) {
-                // The failed attempt may have missed an entry, so any entry must end the wait.
-                conditions = vec![WaitCondition { kind, last_seen_entry: Some(0) }; keys.len()];
+            has_failed |= result != Ok(None);
+            if has_failed {
+                // An entry may have been missed, so any entry must end the wait.
+                conditions.fill(WaitCondition { kind, last_seen_entry: Some(0) });
             }
         }
-        conditions.resize(keys.len(), WaitCondition { kind, last_seen_entry: None });
-        let waits = keys.iter().zip(conditions);
-        let waits = waits.map(|(key, conditions)| {
-            rpc::wait_for_key(cx, cx.db(), key, conditions, waiting_since).boxed_local()
+        let waits = keys.iter().zip(conditions).map(|(key, condition)| {
+            rpc::wait_for_key(cx, cx.db(), key, condition, waiting_since).boxed_local()
         });
         let wait = async {
             match deadline {
@@ -158,12 +160,12 @@ pub async fn wait(
         // Holding these guards keeps the client's position in every wait queue during the retry. The retry
         // may pop from any of the keys, and a client that began to wait later must not be served before this
         // one.
-        let Some(_wait_guards) = wake_result? else { return Ok(None) };
+        let Some(((is_woken, _guard), _, _other_waits)) = wake_result? else { return Ok(None) };
         if is_ending() {
             break;
         }
-        let result = attempt().await;
-        if ends_wait(cx, request, keys, kind, &result).await {
+        let result = attempt(is_woken && !has_failed).await;
+        if ends_wait(cx, request, target, &result).await {
             return result;
         }
     }
@@ -179,8 +181,7 @@ pub async fn wait(
 async fn ends_wait(
     cx: &CommandContext,
     request: &OwnedArgs,
-    keys: &[&[u8]],
-    kind: ElementKind,
+    target: Wait<'_>,
     result: &Result<Option<Reply>, CommandError>,
 ) -> bool {
     let code = match result {
@@ -189,16 +190,15 @@ async fn ends_wait(
         Ok(reply) => return reply.is_some(),
         Err(error) => error.into(),
     };
+    let is_write = table::resolve(request.args()).is_ok_and(|spec| spec.flags.contains(Flags::WRITE));
     match code {
         // A key was given a value of another type during the wait. Keep waiting, because the key may later
-        // hold a collection of `kind`. A consumer of a stream does not, because its group no longer exists.
-        ErrorCode::WrongType => {
-            let is_write = table::resolve(request.args()).is_ok_and(|spec| spec.flags.contains(Flags::WRITE));
-            kind == ElementKind::Stream && is_write || any_key_has_kind(cx, keys, kind).await
-        }
+        // have the right type again. A consumer of a stream does not, because its group no longer exists.
+        ErrorCode::WrongType => target.group.is_some() || any_key_has_kind(cx, target).await,
+        ErrorCode::Timeout if is_write => true,
         // The attempt had no effect. Retry until the unavailable node is back, or another node becomes the
         // key's primary.
-        ErrorCode::Unavailable => {
+        ErrorCode::Unavailable | ErrorCode::Timeout => {
             tokio::time::sleep(RETRY_DELAY).await;
             false
         }
@@ -206,11 +206,25 @@ async fn ends_wait(
     }
 }
 
+/// Whether an attempt could end the wait for `target`. Writes nothing, and skips keys that are unavailable.
+async fn poll(cx: &CommandContext, target: Wait<'_>) -> bool {
+    let Some(group) = target.group else {
+        // An attempt of `XREAD` is itself only a read.
+        return target.kind == ElementKind::Stream || any_key_has_kind(cx, target).await;
+    };
+    for key in target.keys {
+        match Keyspace::query(cx, HAS_NEW_ENTRIES, key, &[group]).await {
+            Ok(Reply::Integer(0)) | Err(CommandError::Cluster(_)) => {}
+            _ => return true,
+        }
+    }
+    false
+}
+
 /// Whether one of `keys` is a collection of `kind`.
-async fn any_key_has_kind(cx: &CommandContext, keys: &[&[u8]], kind: ElementKind) -> bool {
+async fn any_key_has_kind(cx: &CommandContext, Wait { keys, kind, .. }: Wait<'_>) -> bool {
     for key in keys {
-        let record = cx.read_metadata(cx.db(), key).await;
-        if record.is_ok_and(|record| record.collection_kind(cx.now()) == Some(kind)) {
+        if cx.peek(cx.db(), key).await.is_some_and(|record| record.collection_kind(cx.now()) == Some(kind)) {
             return true;
         }
     }

@@ -32,6 +32,7 @@ const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The delay before the next attempt if the primary does not respond.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The name of the RPC that adds a client to a key's wait queue. It is unrelated to the `WAIT` command.
+/// The reply is one byte if the client was woken, and empty if the wait has timed out.
 pub const WAIT_IN_QUEUE: &[u8] = b"wait";
 /// The name of the RPC that removes a client from a key's wait queue.
 pub const CANCEL_WAIT: &[u8] = b"cancel-wait";
@@ -63,30 +64,30 @@ pub type WaitGuard<'a> = Either<WaitQueueEntry<'a>, RemoteWaitGuard<'a>>;
 /// queue.
 ///
 /// Returns after [`QUEUE_WAIT_MAX`] even if the key has not changed, so that the caller's next attempt finds
-/// the new primary after a failover.
+/// the new primary after a failover. The first result is whether the client was woken.
 pub async fn wait_for_key<'a>(
     cx: &'a CommandContext,
     db: u8,
     key: &'a [u8],
     condition: WaitCondition,
     waiting_since: Hlc,
-) -> WaitGuard<'a> {
+) -> (bool, WaitGuard<'a>) {
     let (node, key_ref) = (cx.node(), KeyRef::new(db, key));
     let primary = cx.worker().inspect(|core| core.primary_of(key_ref, cx.levels().quorum_mode));
     let Some(primary) = primary.filter(|primary| *primary != node.id) else {
-        return Either::Left(wait_locally(cx.worker(), key_ref, condition, waiting_since).await);
+        let (is_woken, waiter) = wait_locally(cx.worker(), key_ref, condition, waiting_since).await;
+        return (is_woken, Either::Left(waiter));
     };
     cx.worker().remote_wait_count().update(|count| count + 1);
     let guard = RemoteWaitGuard { worker: cx.worker(), primary, key: key_ref, waiter_id: rand::random() };
     let numbers = [guard.waiter_id, u64::from(db), condition.kind as u64, waiting_since.0];
-    if call(cx.worker(), primary, &[WAIT_IN_QUEUE, key], numbers.into_iter().chain(condition.last_seen_entry))
-        .await
-        .is_none()
-    {
+    let numbers = numbers.into_iter().chain(condition.last_seen_entry);
+    let reply = call(cx.worker(), primary, &[WAIT_IN_QUEUE, key], numbers).await;
+    if reply.is_none() {
         // The primary does not respond, and failover has not happened yet.
         tokio::time::sleep(PRIMARY_RETRY_DELAY).await;
     }
-    Either::Right(guard)
+    (reply.is_some_and(|reply| !reply.is_empty()), Either::Right(guard))
 }
 
 /// The place that a client of this node has in a wait queue on another node. Dropping the guard cancels the
@@ -184,14 +185,14 @@ pub async fn call_all_peers(worker: &Rc<Worker>, request: &[&[u8]]) -> Vec<Optio
     join_all(peers(worker.node()).into_iter().map(|node| call(worker, node, request, []))).await
 }
 
+/// The first result is whether the client was woken.
 pub async fn wait_locally<'a>(
     worker: &'a Worker,
     key: KeyRef<'_>,
     condition: WaitCondition,
     waiting_since: Hlc,
-) -> WaitQueueEntry<'a> {
+) -> (bool, WaitQueueEntry<'a>) {
     let node = worker.node();
     let mut waiter = node.wait_queues.join(&node.store, worker.now().wall, key, condition, waiting_since);
-    let _ = tokio::time::timeout(QUEUE_WAIT_MAX, &mut waiter.wakeup).await;
-    waiter
+    (tokio::time::timeout(QUEUE_WAIT_MAX, &mut waiter.wakeup).await.is_ok(), waiter)
 }

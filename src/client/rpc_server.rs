@@ -57,7 +57,9 @@ async fn serve(worker: &Rc<Worker>, connections: &Rc<Connections>, args: Args<'_
             let (key, waiter_id, db) = (args.arg(1).to_vec(), number(2)?, byte(3)?);
             let (kind, since) = (ElementKind::from_code(byte(4)?)?, Hlc(number(5)?));
             let condition = WaitCondition { kind, last_seen_entry: number(6) };
-            wait_on_behalf_of_remote_client(Rc::clone(worker), waiter_id, db, key, condition, since).await;
+            let wait =
+                wait_on_behalf_of_remote_client(Rc::clone(worker), waiter_id, db, key, condition, since);
+            reply.extend(wait.await.then_some(1));
         }
         CANCEL_WAIT => node.wait_queues.cancel_remote(number(2)?),
         ScriptRequest::RPC_NAME => reply = ScriptRequest::decode(args)?.serve(node, &shared.scripts),
@@ -83,7 +85,8 @@ async fn serve(worker: &Rc<Worker>, connections: &Rc<Connections>, args: Args<'_
 }
 
 /// Waits in a key's queue on behalf of a client of another node. After this returns, the client keeps its
-/// place in the queue until it cancels the wait or [`WOKEN_WAITER_GRACE`] has passed.
+/// place in the queue until it cancels the wait or [`WOKEN_WAITER_GRACE`] has passed. Returns whether the
+/// client was woken.
 async fn wait_on_behalf_of_remote_client(
     worker: Rc<Worker>,
     waiter_id: u64,
@@ -91,14 +94,15 @@ async fn wait_on_behalf_of_remote_client(
     key: Vec<u8>,
     condition: WaitCondition,
     waiting_since: Hlc,
-) {
+) -> bool {
     let (canceled, (woken_sender, woken_receiver)) =
-        (worker.node().wait_queues.register_remote(waiter_id), oneshot::channel::<()>());
+        (worker.node().wait_queues.register_remote(waiter_id), oneshot::channel());
     tokio::task::spawn_local(async move {
         let waiting = async {
-            let _waiter = wait_locally(&worker, KeyRef::new(db, &key), condition, waiting_since).await;
+            let (is_woken, _waiter) =
+                wait_locally(&worker, KeyRef::new(db, &key), condition, waiting_since).await;
             // This lets the enclosing function return. The task continues, to keep the client's place.
-            drop(woken_sender);
+            let _ = woken_sender.send(is_woken);
             tokio::time::sleep(WOKEN_WAITER_GRACE).await;
         };
         tokio::select! {
@@ -106,5 +110,5 @@ async fn wait_on_behalf_of_remote_client(
             _ = canceled => {}
         }
     });
-    let _ = woken_receiver.await;
+    woken_receiver.await.unwrap_or(false)
 }

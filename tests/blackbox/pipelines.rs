@@ -242,6 +242,32 @@ fn the_node_closes_the_connection_at_once_if_a_blocked_client_hangs_up() {
 }
 
 #[test]
+fn blocked_clients_keep_waiting_while_requests_for_their_keys_time_out() {
+    let cluster = Cluster::start_with(3, &["--quorum-mode", "strict", "--stall-timeout-ms", "3000"]);
+    let mut producer = cluster.client(0);
+    let mut consumers = Vec::new();
+    // With this many keys, each node is the primary of some.
+    for key in 0..20 {
+        assert_eq!(producer.run(&format!("XGROUP CREATE s{key} g 0 MKSTREAM")), Reply::ok());
+        for line in [
+            format!("BLPOP l{key} 0"),
+            format!("BLMOVE l{key} taken{key} LEFT LEFT 0"),
+            format!("XREAD BLOCK 0 STREAMS s{key} 0"),
+            format!("XREADGROUP GROUP g c BLOCK 0 STREAMS s{key} >"),
+        ] {
+            let mut consumer = cluster.client(0);
+            consumer.send_raw(&encode_line(&line)).unwrap();
+            consumers.push(consumer);
+        }
+    }
+    eventually_equals("the clients block", &"80".to_owned(), || producer.info("clients", "blocked_clients"));
+    cluster.nodes[1..].iter().for_each(Node::freeze);
+    // In this time, each client polls its key, and that request times out.
+    std::thread::sleep(Duration::from_secs(6));
+    assert_eq!(producer.info("clients", "blocked_clients"), "80");
+}
+
+#[test]
 fn blocked_clients_keep_waiting_while_their_keys_have_no_quorum() {
     let mut cluster = Cluster::start_with(3, &["--quorum-mode", "strict"]);
     let mut producer = cluster.client(0);

@@ -86,7 +86,7 @@ async fn blocking_move(
 ) -> CommandResult {
     let timeout = parse_timeout(args.get(args.len().saturating_sub(1)))?;
     let attempt = async || Ok(Some(run(cx, args).await?).filter(|reply| *reply != Reply::Null));
-    let wait = Wait { keys: &[args.get(1)], kind: ElementKind::List, timeout };
+    let wait = Wait { keys: &[args.get(1)], kind: ElementKind::List, group: None, timeout };
     // As in Redis, a timeout yields a null array. In a transaction, the command replies like `LMOVE`.
     let empty_reply = if cx.is_in_transaction() { Reply::Null } else { Reply::NullArray };
     Ok(cx.serve_blocking(args, Some(wait), &|| Box::pin(attempt())).await?.unwrap_or(empty_reply))

@@ -42,7 +42,7 @@ use id::{Id, RequestedId};
 use state::{KIND, StreamHeader, stream_exists};
 
 pub(crate) use dump::{from_rdb, to_rdb};
-pub use multi_key::NEWEST_ENTRY;
+pub use multi_key::{HAS_NEW_ENTRIES, NEWEST_ENTRY};
 pub use read::StreamReadRequest;
 
 #[rustfmt::skip]

@@ -54,6 +54,10 @@ pub(crate) const CHECK_GROUP: CollectionCommand = CollectionCommand::internal("g
     let &[name, group, start] = args else { return Err(CommandError::SYNTAX) };
     read::find_group(key, name, group, start).map(|_| Reply::Ok)
 });
+/// Replies with 1 if the consumer group in its argument has entries to deliver, and otherwise with 0. Fails
+/// if the group does not exist.
+pub const HAS_NEW_ENTRIES: CollectionCommand =
+    CollectionCommand::internal("gyre.xhasnew", read::has_new_entries);
 /// Replies with the timestamp in the version of a stream's last entry, or with 0 if the key has no entries. A
 /// blocked client waits for this timestamp to change.
 pub const NEWEST_ENTRY: CollectionCommand = CollectionCommand::internal("gyre.xnewest", |key, _| {
@@ -98,6 +102,7 @@ async fn attempt_or_block(
     let wait = request.block_ms.map(|ms| Wait {
         keys: &keys,
         kind: ElementKind::Stream,
+        group: request.group.map(|(group, _)| group),
         timeout: (ms > 0).then(|| Duration::from_millis(ms)),
     });
     let reply = cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?;

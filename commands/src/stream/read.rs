@@ -185,6 +185,13 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     Ok(reply)
 }
 
+/// Implements [`HAS_NEW_ENTRIES`](super::HAS_NEW_ENTRIES) as a dry run of a delivery.
+pub(super) fn has_new_entries(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
+    let &[group] = args else { return Err(CommandError::SYNTAX) };
+    let (mut group, _) = find_group(key, b"", group, b">")?;
+    Ok(Reply::Integer((!deliver_new_entries(&mut key.clone(), &mut group, 1).is_empty()).into()))
+}
+
 /// Returns up to `count` entries that are new to the group, and advances the group past them. If there are
 /// any, the caller must store the group.
 ///

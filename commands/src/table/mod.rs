@@ -100,6 +100,7 @@ const INTERNAL_COMMANDS: &[CollectionCommand] = &[
     stream::multi_key::XREADGROUP_ONE_STREAM,
     stream::multi_key::RESOLVE_START,
     stream::multi_key::CHECK_GROUP,
+    stream::multi_key::HAS_NEW_ENTRIES,
     stream::multi_key::NEWEST_ENTRY,
     stream::CONSUMER_COUNT,
     generic::object::ENCODING,

@@ -268,7 +268,7 @@ mod tests {
         for (message, code, expected) in [
             (&*Failure::Overloaded.to_string(), ErrorCode::Overloaded, false),
             ("OVERLOADED with any message", ErrorCode::Overloaded, false),
-            ("TIMEOUT needed 2 acknowledged 1", ErrorCode::Other, false),
+            ("TIMEOUT needed 2 acknowledged 1", ErrorCode::Timeout, false),
             ("ERR unknown command 'try again'", ErrorCode::UnknownCommand, true),
             ("ERR value is not a valid float", ErrorCode::NotANumber, true),
             ("ERR syntax error", ErrorCode::Generic, true),
