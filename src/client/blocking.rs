@@ -171,9 +171,9 @@ pub async fn wait(
     }
     // The client has disconnected, or the node is stopping. Do not retry, because a popped element would be
     // lost: the client would not receive the reply. Close the connection, since the replies to later requests
-    // would not arrive either.
+    // would not arrive either. Send no reply, as in Redis: a null would claim that the timeout has passed.
     connection.session.borrow_mut().start_closing();
-    Ok(None)
+    Ok(Some(Reply::Multiple(Vec::new())))
 }
 
 /// Whether the `result` of an attempt is sent to the blocked client. If the attempt must be retried later,

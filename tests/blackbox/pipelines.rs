@@ -268,6 +268,22 @@ fn blocked_clients_keep_waiting_while_requests_for_their_keys_time_out() {
 }
 
 #[test]
+fn a_stopping_node_disconnects_blocked_clients_without_a_reply() {
+    let mut cluster = Cluster::start(1);
+    let mut observer = cluster.client(0);
+    let consumers = ["BLPOP l 0", "BLMOVE l m LEFT LEFT 0", "XREAD BLOCK 0 STREAMS s $"].map(|line| {
+        let mut consumer = cluster.client(0);
+        consumer.send_raw(&["PING", line, "ECHO later"].map(encode_line).concat()).unwrap();
+        consumer
+    });
+    eventually_equals("the clients block", &"3".to_owned(), || observer.info("clients", "blocked_clients"));
+    assert!(cluster.nodes[0].terminate().success());
+    for consumer in consumers {
+        assert_eq!(String::from_utf8_lossy(&consumer.read_until_close().unwrap()), "+PONG\r\n");
+    }
+}
+
+#[test]
 fn blocked_clients_keep_waiting_while_their_keys_have_no_quorum() {
     let mut cluster = Cluster::start_with(3, &["--quorum-mode", "strict"]);
     let mut producer = cluster.client(0);
