@@ -114,6 +114,8 @@ pub(crate) struct Env {
     ring_plans: BTreeMap<u64, RingPlan>,
     /// Whether two nodes have adopted different ring plans for the same epoch, which Paxos must prevent.
     pub(crate) has_conflicting_plans: bool,
+    /// If set, all processes are killed after this many further `Message::Voted` replies.
+    pub(crate) votes_until_crash: Option<u64>,
 }
 
 impl Env {
@@ -160,6 +162,7 @@ impl Env {
             slow_commits_per_mille: plan.slow_commits_per_mille,
             ring_plans: BTreeMap::new(),
             has_conflicting_plans: false,
+            votes_until_crash: None,
         }
     }
 

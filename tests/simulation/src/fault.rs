@@ -51,9 +51,13 @@ pub(crate) enum FaultKind {
     SlowDisks,
     /// A machine restarts with an empty disk.
     DiskLosses,
+    /// All processes are killed at once, just after a participant has voted on or applied a transaction. A
+    /// commit takes only milliseconds, so crashes at random times rarely interrupt it on all its nodes.
+    CommitCrashes,
 }
 
 impl FaultKind {
+    /// All kinds that do not need transactions.
     pub(crate) const ALL: [FaultKind; 18] = [
         FaultKind::Partitions,
         FaultKind::OneWayPartitions,
@@ -93,6 +97,8 @@ pub(crate) enum FaultEvent {
     Freeze,
     /// Two processes are killed.
     CrashTwo,
+    /// All processes are killed at the same instant.
+    CrashAll,
     /// A random node goes down for a long time.
     LongOutage,
     /// An operator requests a ring change: adding a node, removing a node, changing a node's weight, or
@@ -116,7 +122,7 @@ impl World {
     /// Starts or ends a fault.
     pub(crate) fn handle_fault_event(&mut self, event: FaultEvent) {
         match event {
-            FaultEvent::Inject if self.are_faults_stopped => {}
+            FaultEvent::Inject | FaultEvent::CrashAll if self.are_faults_stopped => {}
             FaultEvent::Inject => {
                 let kinds = self.plan.faults.clone();
                 let kind = self.env.random.pick(&kinds);
@@ -141,6 +147,7 @@ impl World {
             FaultEvent::RestoreSpeed(node) => self.set_slowdown(node, 1),
             FaultEvent::Freeze => self.inject_freeze(),
             FaultEvent::CrashTwo => self.crash_two(),
+            FaultEvent::CrashAll => self.crash_all(),
             FaultEvent::LongOutage => self.start_long_outage(),
             FaultEvent::RingChange => self.request_random_ring_change(),
             FaultEvent::Kill(node, duration) => self.kill(node, duration),
@@ -218,6 +225,9 @@ impl World {
             }
             FaultKind::DiskLosses if self.may_lose_disk(node) => self.lose_disk(node, duration),
             FaultKind::DiskLosses => {}
+            FaultKind::CommitCrashes => {
+                self.env.votes_until_crash.get_or_insert(self.env.random.below(40));
+            }
         }
     }
 
@@ -300,6 +310,13 @@ impl World {
         }
         let gap = self.env.random.within(grace / 8..grace);
         self.schedule_fault(duration + gap, FaultEvent::LongOutage);
+    }
+
+    fn crash_all(&mut self) {
+        for node in 0..self.plan.node_count {
+            let duration = self.env.random.log_uniform(20 * MS..SECOND);
+            self.kill(node, duration);
+        }
     }
 
     fn start_restart_storm(&mut self) {

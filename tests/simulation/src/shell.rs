@@ -19,6 +19,7 @@ use crate::checkers::handoff::PendingHint;
 use crate::commit::{CommitWaiter, PendingCommit};
 use crate::environment::Env;
 use crate::event::{Event, WorkerEvent};
+use crate::fault::FaultEvent;
 use crate::history::Key;
 use crate::network::{LinkIndex, WorkerAddress};
 use crate::node::{Locks, node_id};
@@ -245,6 +246,12 @@ impl Shell for SimShell<'_> {
     }
 
     fn respond(&mut self, link: LinkId, message: &Message<'_>) {
+        if let (Some(remaining), Message::Voted { .. }) = (self.env.votes_until_crash, message) {
+            self.env.votes_until_crash = remaining.checked_sub(1);
+            if remaining == 0 {
+                self.env.queue.after(0, Event::Fault(FaultEvent::CrashAll));
+            }
+        }
         if self.env.bug == Some(PlantedBug::RejectionIgnored)
             && matches!(message, Message::Failed { reason: Reason::Busy, .. })
         {
