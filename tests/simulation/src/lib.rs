@@ -64,6 +64,6 @@ pub use plan::SimulationOptions;
 pub use planted_bug::PlantedBug;
 pub use rejections::RejectionCounts;
 pub use report::SimulationReport;
-pub use runner::{SeedFailure, replay_command, run_seed, run_seeds};
+pub use runner::{SeedFailure, for_each_seed, replay_command, run_seed, run_seeds};
 pub use split::{PartitionHalfStats, PartitionReport, run_partition_scenario};
 pub use trace::Trace;

@@ -2,14 +2,15 @@
 //! that reproduces a failure.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::str::FromStr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use gyre_simulation::{
-    PlantedBug, SeedFailure, SimulationOptions, SimulationReport, Trace, replay_command, run_crash_scenario,
-    run_freeze_scenario, run_partition_scenario, run_scale_out_scenario, run_seed, run_seeds,
+    PlantedBug, SeedFailure, SimulationOptions, SimulationReport, Trace, for_each_seed, replay_command,
+    run_crash_scenario, run_freeze_scenario, run_partition_scenario, run_scale_out_scenario, run_seed,
 };
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
@@ -22,8 +23,7 @@ struct Arguments {
     threads: usize,
     options: SimulationOptions,
     scenario: Option<Scenario>,
-    /// Whether to continue after a failing seed instead of stopping. With this option, all seeds run on a
-    /// single thread.
+    /// Whether to continue after a failing seed instead of stopping.
     keep_going: bool,
 }
 
@@ -37,6 +37,20 @@ enum Scenario {
     Grow,
 }
 
+impl Scenario {
+    const ALL: [Scenario; 4] = [Scenario::Split, Scenario::Freeze, Scenario::Crash, Scenario::Grow];
+
+    /// The command-line option that selects the scenario.
+    fn flag(self) -> &'static str {
+        match self {
+            Scenario::Split => "--split",
+            Scenario::Freeze => "--freeze",
+            Scenario::Crash => "--crash",
+            Scenario::Grow => "--grow",
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let arguments = match parse(std::env::args().skip(1)) {
         Ok(arguments) => arguments,
@@ -45,68 +59,62 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let started = Instant::now();
-    let passed_count = AtomicU64::new(0);
-    let on_success = |seed: u64, _: &SimulationReport| {
-        let passed_count = passed_count.fetch_add(1, Ordering::Relaxed) + 1;
-        if passed_count.is_multiple_of(PROGRESS_INTERVAL) {
-            println!("{passed_count} seeds passed (most recently seed {seed}) in {:.0?}", started.elapsed());
-        }
-    };
     let Arguments { seeds, threads, options, scenario, keep_going } = arguments;
-    if let Some(scenario) = scenario {
-        return run_each(seeds, keep_going, |seed| {
-            run_scenario(scenario, seed, options.nodes).map(|report| println!("{report}"))
-        });
-    }
-    if keep_going {
-        return run_each(seeds, true, |seed| run_seed(seed, options).map(|report| on_success(seed, &report)));
-    }
-    match run_seeds(seeds, options, threads, on_success) {
-        Ok(report) => {
-            let minutes = started.elapsed().as_secs_f64() / 60.0;
-            println!("{report}");
-            println!(
-                "{:.1} simulated hours per minute of real time ({minutes:.2} minutes elapsed)",
-                report.hours / minutes
-            );
-            ExitCode::SUCCESS
+    let started = Instant::now();
+    let total = Mutex::new(SimulationReport::default());
+    let run = |seed| {
+        let report = match scenario {
+            Some(scenario) => run_scenario(scenario, seed, options.nodes)?,
+            None => run_seed(seed, options)?,
+        };
+        let mut total = total.lock().expect("adding reports does not panic");
+        total.add(&report);
+        if total.runs.is_multiple_of(PROGRESS_INTERVAL) {
+            println!("{} seeds passed (most recently seed {seed}) in {:.0?}", total.runs, started.elapsed());
         }
-        Err(failure) => {
-            eprintln!("seed {} failed: {}", failure.seed, failure.message);
-            eprintln!("to reproduce: {}", replay_command(failure.seed, options));
-            ExitCode::FAILURE
-        }
+        Ok(())
+    };
+    let failures = for_each_seed(seeds, threads, run, |SeedFailure { seed, message }| {
+        let scenario_flag = scenario.map_or("", Scenario::flag);
+        let command = format!("{} {scenario_flag}", replay_command(*seed, options));
+        eprintln!("seed {seed} failed: {message}\nto reproduce: {}", command.trim_end());
+        if keep_going { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    let total = total.into_inner().expect("adding reports does not panic");
+    let minutes = started.elapsed().as_secs_f64() / 60.0;
+    println!("{total}");
+    println!(
+        "{:.1} simulated hours per minute of real time ({minutes:.2} minutes elapsed)",
+        total.hours / minutes
+    );
+    if failures.is_empty() {
+        return ExitCode::SUCCESS;
     }
+    eprintln!("failed seeds: {:?}", failures.iter().map(|failure| failure.seed).collect::<Vec<u64>>());
+    ExitCode::FAILURE
 }
 
-/// Runs `seeds` in order and prints each failure. Stops at the first failure unless `--keep-going` was given.
-fn run_each(
-    seeds: std::ops::Range<u64>,
-    keep_going: bool,
-    run: impl Fn(u64) -> Result<(), SeedFailure>,
-) -> ExitCode {
-    let mut failed = Vec::new();
-    for seed in seeds {
-        let Err(failure) = run(seed) else { continue };
-        eprintln!("seed {seed} failed: {}", failure.message);
-        failed.push(seed);
-        if !keep_going {
-            break;
-        }
-    }
-    println!("failed seeds: {failed:?}");
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// Runs a scenario with one seed and returns its report as text.
-fn run_scenario(scenario: Scenario, seed: u64, nodes: Option<usize>) -> Result<String, SeedFailure> {
-    match scenario {
-        Scenario::Split => run_partition_scenario(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),
-        Scenario::Freeze => run_freeze_scenario(seed, nodes.unwrap_or(3)).map(|report| report.to_string()),
-        Scenario::Crash => run_crash_scenario(seed, nodes.unwrap_or(5)).map(|report| report.to_string()),
-        Scenario::Grow => run_scale_out_scenario(seed, nodes.unwrap_or(60)).map(|report| report.to_string()),
-    }
+/// Runs a scenario with one seed, and prints the scenario's own report.
+fn run_scenario(
+    scenario: Scenario,
+    seed: u64,
+    nodes: Option<usize>,
+) -> Result<SimulationReport, SeedFailure> {
+    let (text, run) =
+        match scenario {
+            Scenario::Split => run_partition_scenario(seed, nodes.unwrap_or(50))
+                .map(|report| (report.to_string(), report.run)),
+            Scenario::Freeze => {
+                run_freeze_scenario(seed, nodes.unwrap_or(3)).map(|report| (report.to_string(), report.run))
+            }
+            Scenario::Crash => {
+                run_crash_scenario(seed, nodes.unwrap_or(5)).map(|report| (report.to_string(), report.run))
+            }
+            Scenario::Grow => run_scale_out_scenario(seed, nodes.unwrap_or(60))
+                .map(|report| (report.to_string(), report.run)),
+        }?;
+    println!("seed {seed}: {text}");
+    Ok(run)
 }
 
 fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
@@ -117,10 +125,9 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let (mut has_transactions, mut keep_going) = (false, false);
     while let Some(name) = args.next() {
         match name.as_str() {
-            "--split" => scenario = Some(Scenario::Split),
-            "--freeze" => scenario = Some(Scenario::Freeze),
-            "--crash" => scenario = Some(Scenario::Crash),
-            "--grow" => scenario = Some(Scenario::Grow),
+            flag if let Some(selected) = Scenario::ALL.into_iter().find(|other| other.flag() == flag) => {
+                scenario = Some(selected);
+            }
             "--purge" => has_tombstone_gc = true,
             "--ring" => has_ring_changes = true,
             "--client-caching" => has_client_caching = true,

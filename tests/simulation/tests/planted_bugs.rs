@@ -81,7 +81,7 @@ fn planted_bugs_are_caught_within_their_seed_limits() {
 fn missing_key_locks_are_caught_by_the_transaction_workload() {
     let bug = Some(PlantedBug::KeysUnlocked);
     let options = SimulationOptions { bug, has_transactions: true, ..SimulationOptions::default() };
-    assert!(run_seeds(0..5, options, THREADS, |_, _| ()).is_err());
+    assert!(run_seeds(0..5, options, THREADS).is_err());
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn assert_caught(is_chosen: impl Fn(PlantedBug) -> bool) {
             has_transactions,
             ..base_options
         };
-        let Err(SeedFailure { seed, message }) = run_seeds(0..seed_limit, options, THREADS, |_, _| ()) else {
+        let Err(SeedFailure { seed, message }) = run_seeds(0..seed_limit, options, THREADS) else {
             panic!("{} was not caught within {seed_limit} seeds", bug.name());
         };
         let first_line = message.lines().next().unwrap_or_default();

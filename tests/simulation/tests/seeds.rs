@@ -24,7 +24,7 @@ fn expect_pass(
 #[test]
 fn simulations_with_two_hundred_different_seeds_pass() {
     let options = SimulationOptions::default();
-    let report = expect_pass(run_seeds(0..200, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..200, options, THREADS), options);
     println!("{report}");
     // Check that the runs included enough operations and faults. Without them, passing would prove nothing.
     assert!(report.done > 200_000 && report.faults_injected > 1_000 && report.crashes > 500, "{report}");
@@ -60,7 +60,7 @@ fn the_same_seed_produces_the_same_events() {
 #[ignore = "long: make nightly"]
 fn runs_of_four_simulated_hours_pass() {
     let options = SimulationOptions { hours: Some(4.0), ..SimulationOptions::default() };
-    expect_pass(run_seeds(0..4, options, THREADS, |_, _| ()), options);
+    expect_pass(run_seeds(0..4, options, THREADS), options);
 }
 
 /// Nodes are down for 2, 4, 80 and 200 hours, and `tombstone-grace` is 72 hours. To shorten the run, all
@@ -80,7 +80,7 @@ fn tombstones_are_purged_without_resurrecting_data_across_many_seeds() {
 fn run_tombstone_gc(seeds: Range<u64>) {
     let seed_count = seeds.end - seeds.start;
     let options = SimulationOptions { has_tombstone_gc: true, ..SimulationOptions::default() };
-    let report = expect_pass(run_seeds(seeds, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(seeds, options, THREADS), options);
     println!("{report}");
     // A node that tombstone GC has stopped waiting for (an expired member) must rejoin without its data. Not
     // every long outage leads to that, so in some runs no member rejoins.
@@ -95,7 +95,7 @@ fn run_tombstone_gc(seeds: Range<u64>) {
 #[test]
 fn no_acknowledged_write_is_lost_while_the_ring_changes() {
     let options = SimulationOptions { has_ring_changes: true, ..SimulationOptions::default() };
-    let report = expect_pass(run_seeds(0..12, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..12, options, THREADS), options);
     println!("{report}");
     assert!(report.ring_decisions > 80 && report.done > 40_000, "{report}");
 }
@@ -104,7 +104,7 @@ fn no_acknowledged_write_is_lost_while_the_ring_changes() {
 #[test]
 fn client_side_cache_staleness_is_bounded() {
     let options = SimulationOptions { has_client_caching: true, ..SimulationOptions::default() };
-    let report = expect_pass(run_seeds(0..40, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..40, options, THREADS), options);
     println!("{report}");
     assert!(report.cache_entries > 10_000 && report.invalidations > 5_000, "{report}");
 }
@@ -114,7 +114,7 @@ fn client_side_cache_staleness_is_bounded() {
 #[test]
 fn transactions_are_atomic_under_any_fault() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
-    let report = expect_pass(run_seeds(0..30, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..30, options, THREADS), options);
     println!("{report}");
     let [committed, rejected, outcome_unknown] = report.transaction_outcomes;
     assert!(committed > 30_000 && rejected + outcome_unknown < committed / 4, "{report}");
@@ -139,7 +139,7 @@ fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition()
 #[ignore = "long: make nightly"]
 fn simulations_of_a_cluster_of_100_nodes_pass() {
     let options = SimulationOptions { nodes: Some(100), ..SimulationOptions::default() };
-    expect_pass(run_seeds(0..2, options, THREADS, |_, _| ()), options);
+    expect_pass(run_seeds(0..2, options, THREADS), options);
 }
 
 #[test]
