@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use crate::checkers::{Verdict, ensure};
 use crate::fault::FaultEvent;
 use crate::history::{Operation, OperationStatus};
 use crate::plan::RunPlan;
@@ -25,6 +26,9 @@ const DETECTION_TIME_MAX: Micros = SECOND;
 /// How long a partitioned node may take to reconnect after a thaw. During this time, the node may already
 /// receive requests as a primary although it cannot reach the other replicas yet, so operations may fail.
 const RECONNECT_TIME_MAX: Micros = 3 * SECOND;
+/// The limit on the latency of an operation. An operation normally takes at most one second, but it may first
+/// have to wait for a key lock that another delayed operation holds.
+const LATENCY_MAX: Micros = 1_500 * MS;
 
 /// A period in which a node or link was unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +68,8 @@ pub struct FreezeReport {
 /// # Errors
 ///
 /// [`SeedFailure`] if a checker finds a violation, such as an increment that was applied twice, or
-/// one that was acknowledged but lost.
+/// one that was acknowledged but lost. The run also fails if an operation takes 1.5 s or longer, or fails at
+/// any time other than the start or the end of a freeze.
 pub fn run_freeze_scenario(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_freeze(seed, nodes));
     world.env.queue.after(FIRST_FREEZE_AT, crate::event::Event::Fault(FaultEvent::Freeze));
@@ -72,6 +77,7 @@ pub fn run_freeze_scenario(seed: u64, nodes: usize) -> Result<FreezeReport, Seed
     let mut report = FreezeReport { run, freezes: world.freezes.len() as u64, ..FreezeReport::default() };
     let client_operations = world.history.all().iter().filter(|operation| operation.client.is_some());
     client_operations.for_each(|operation| report.count_operation(operation, &world.freezes));
+    report.check().map_err(|message| SeedFailure { seed, message })?;
     Ok(report)
 }
 
@@ -114,6 +120,15 @@ impl World {
 }
 
 impl FreezeReport {
+    fn check(&self) -> Verdict {
+        ensure!(
+            self.other_failures.is_empty(),
+            "an operation failed although a majority was responsive: {self}"
+        );
+        ensure!(self.latency_us_max < LATENCY_MAX, "a freeze delayed an operation for too long: {self}");
+        Ok(())
+    }
+
     fn count_operation(&mut self, operation: &Operation, freezes: &[Freeze]) {
         let (Some(started_at), Some(ended_at)) = (operation.started_at, operation.ended_at) else { return };
         // The last freeze that had started when the operation ended.
@@ -157,5 +172,18 @@ impl fmt::Display for FreezeReport {
         )?;
         self.other_failures.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{}", self.run)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_operation_or_an_unexpected_failure_fails_the_run() {
+        let report = FreezeReport { latency_us_max: LATENCY_MAX - 1, ..FreezeReport::default() };
+        assert_eq!(report.check(), Ok(()));
+        assert!(FreezeReport { latency_us_max: LATENCY_MAX, ..report.clone() }.check().is_err());
+        assert!(FreezeReport { other_failures: vec!["timeout".into()], ..report }.check().is_err());
     }
 }

@@ -7,6 +7,7 @@ use std::fmt;
 
 use gyre_storage::Version;
 
+use crate::checkers::{Verdict, ensure};
 use crate::history::{Action, KeyKind, Operation, OperationStatus};
 use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
@@ -61,7 +62,7 @@ pub struct PartitionReport {
 /// # Errors
 ///
 /// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after all
-/// hints have been delivered.
+/// hints have been delivered, or if an operation fails after the first 30 seconds of the partition.
 pub fn run_partition_scenario(seed: u64, nodes: usize) -> Result<PartitionReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_split(seed, nodes));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
@@ -96,7 +97,7 @@ pub fn run_partition_scenario(seed: u64, nodes: usize) -> Result<PartitionReport
     // including those that the same half had already overwritten.
     let discarded_count =
         |[a, b]: &[Vec<Version>; 2]| if a.iter().max() < b.iter().max() { a.len() } else { b.len() };
-    Ok(PartitionReport {
+    let report = PartitionReport {
         run,
         halves,
         contended_strings: contended_writes.clone().count() as u64,
@@ -108,7 +109,23 @@ pub fn run_partition_scenario(seed: u64, nodes: usize) -> Result<PartitionReport
             .fold((0, 0), |(keys, writes), halves| (keys + 1, writes + halves[0] + halves[1])),
         contended_counters: incremented_by_half.values().filter(|halves| **halves == [true, true]).count()
             as u64,
-    })
+    };
+    report.check().map_err(|message| SeedFailure { seed, message })?;
+    Ok(report)
+}
+
+impl PartitionReport {
+    fn check(&self) -> Verdict {
+        ensure!(
+            self.halves.iter().all(|half| half.failed_later == 0),
+            "an operation failed after the partition was detected: {self}"
+        );
+        ensure!(
+            self.run.convergence_after_healing.diverged == 0,
+            "the replicas differ after hinted handoff: {self}"
+        );
+        Ok(())
+    }
 }
 
 impl PartitionHalfStats {

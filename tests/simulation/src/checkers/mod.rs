@@ -64,7 +64,7 @@ pub(crate) struct Checkers {
 }
 
 /// The result of a check. The error describes the violation.
-type Verdict = Result<(), String>;
+pub(crate) type Verdict = Result<(), String>;
 
 /// The cause of data loss on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
