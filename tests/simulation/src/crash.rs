@@ -89,16 +89,21 @@ impl CrashReport {
     /// the read started.
     fn count_stale_reads(&mut self, kind: KeyKind, operations: &[&Operation]) {
         let successful_operations =
-            || operations.iter().filter(|operation| operation.status == OperationStatus::Done);
-        for read in successful_operations().filter(|operation| operation.action == Action::Get) {
-            let is_earlier_write =
-                |write: &&&Operation| !write.action.is_read() && write.ended_at < read.started_at;
-            let earlier_writes = || successful_operations().filter(is_earlier_write);
-            let newest_write = earlier_writes().max_by_key(|write| write.version);
-            let increment_of =
-                |write: &&Operation| if let Action::Increment { delta } = write.action { delta } else { 0 };
+            operations.iter().copied().filter(|operation| operation.status == OperationStatus::Done);
+        let (mut reads, mut writes): (Vec<&Operation>, Vec<&Operation>) =
+            successful_operations.partition(|operation| operation.action.is_read());
+        reads.retain(|read| read.action == Action::Get);
+        reads.sort_by_key(|read| read.started_at);
+        writes.sort_by_key(|write| write.ended_at);
+        let mut writes = writes.into_iter().peekable();
+        let (mut newest_write, mut increment_sum) = (None::<&Operation>, 0);
+        for read in reads {
+            while let Some(write) = writes.next_if(|write| write.ended_at < read.started_at) {
+                newest_write = newest_write.filter(|newest| newest.version > write.version).or(Some(write));
+                increment_sum += if let Action::Increment { delta } = write.action { delta } else { 0 };
+            }
             let is_stale = match kind {
-                KeyKind::Counter => read.counter_value < Some(earlier_writes().map(increment_of).sum()),
+                KeyKind::Counter => read.counter_value < Some(increment_sum),
                 _ => newest_write.is_some_and(|write| read.version < write.version),
             };
             self.reads += 1;
@@ -120,5 +125,32 @@ impl fmt::Display for CrashReport {
         )?;
         stale_read_examples.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{run}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_that_misses_an_acknowledged_write_is_counted() {
+        let mut world = World::new(RunPlan::for_crash(0, 5));
+        world.run_until(FIRST_CRASH_AT).expect("the run has no faults");
+        for kind in [KeyKind::Register, KeyKind::Counter] {
+            let key =
+                world.plan.keys.iter().position(|key| key.kind == kind).expect("the plan has this kind");
+            let is_done_on_key =
+                |operation: &&Operation| operation.key == key && operation.status == OperationStatus::Done;
+            let mut operations: Vec<&Operation> = world.history.all().iter().filter(is_done_on_key).collect();
+            let last_read = operations.iter().rfind(|operation| operation.action == Action::Get);
+            let last_read = (*last_read.expect("the key has been read")).clone();
+            let stale_read = Operation { version: None, counter_value: Some(0), ..last_read };
+            let mut report = CrashReport::default();
+            report.count_stale_reads(kind, &operations);
+            assert_eq!(report.stale_reads, 0, "{kind:?}");
+            operations.push(&stale_read);
+            report.count_stale_reads(kind, &operations);
+            assert_eq!(report.stale_reads, 1, "{kind:?}");
+        }
     }
 }

@@ -71,10 +71,10 @@ impl<E> Queue<E> {
 
     /// Adds `bytes` to the trace hash.
     pub(crate) fn hash_bytes(&mut self, bytes: &[u8]) {
-        for chunk in bytes.chunks(8) {
-            let mut word = [0; 8];
-            word[..chunk.len()].copy_from_slice(chunk);
-            self.hash_word(u64::from_le_bytes(word));
+        let (words, rest) = bytes.as_chunks();
+        words.iter().for_each(|word| self.hash_word(u64::from_le_bytes(*word)));
+        if !rest.is_empty() {
+            self.hash_word(rest.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte)));
         }
         self.hash_word(bytes.len() as u64);
     }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_cluster::clock::SKEW_MS_MAX_DEFAULT;
+use gyre_storage::key::murmur3_128;
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, PatchedElement, Record, Row, UnixMillis, Version,
@@ -394,10 +395,7 @@ fn content_hash(row: &Row<'_>) -> u64 {
 }
 
 fn hash_of(value: &[u8]) -> u64 {
-    value.chunks(8).fold(mix(value.len() as u64), |hash, chunk| {
-        let word = chunk.iter().fold(0, |word, &byte| word << 8 | u64::from(byte));
-        mix(hash.rotate_left(9) ^ word)
-    })
+    murmur3_128(value) as u64
 }
 
 /// The marker that operation `tag` writes into a value.
@@ -429,13 +427,19 @@ fn writer_tag(row: &Row<'_>) -> Option<u64> {
 pub(crate) fn last_marker_tag(value: &[u8]) -> Option<u64> {
     let start = value.iter().rposition(|&byte| byte == b'#')? + 1;
     let end = start + value[start..].iter().position(|&byte| byte == b';')?;
-    std::str::from_utf8(&value[start..end]).ok()?.parse().ok()
+    parse_tag(&value[start..end])
 }
 
 /// The tags of all markers in `value`, in order.
 pub(crate) fn marker_tags(value: &[u8]) -> Vec<u64> {
-    let parse = |piece: &[u8]| str::from_utf8(piece.split(|&byte| byte == b';').next()?).ok()?.parse().ok();
-    value.split(|&byte| byte == b'#').skip(1).filter_map(parse).collect()
+    value.split(|&byte| byte == b'#').skip(1).filter_map(parse_tag).collect()
+}
+
+/// Parses the decimal number that precedes the first `;` of `text`, or that is all of `text`.
+fn parse_tag(text: &[u8]) -> Option<u64> {
+    let mut digits = text.iter().take_while(|&&byte| byte != b';').map(|&byte| char::from(byte).to_digit(10));
+    let first = u64::from(digits.next()??);
+    digits.try_fold(first, |tag, digit| tag.checked_mul(10)?.checked_add(digit?.into()))
 }
 
 #[cfg(test)]
@@ -445,6 +449,13 @@ mod tests {
     use super::*;
     use crate::checkers::chunks::value_version;
     use crate::plan::SimulationOptions;
+
+    #[test]
+    fn only_markers_with_a_decimal_tag_are_found() {
+        assert_eq!(marker_tags(b"1;#20;x#;#3x;#\xff;#99999999999999999999;#20;#4"), [20, 20, 4]);
+        assert_eq!(last_marker_tag(b"#1;#23;x"), Some(23));
+        assert_eq!(last_marker_tag(b"#1;#23"), None);
+    }
 
     #[test]
     fn a_register_without_its_value_may_be_returned_only_with_the_chunks_that_replaced_it() {

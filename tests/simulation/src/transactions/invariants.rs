@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 use gyre_storage::Version;
 
 use super::program::{ACCOUNT_COUNT, Observations, Program, REGISTER_COUNT, duplicates};
-use crate::checkers::ensure;
+use crate::checkers::{Verdict, ensure};
 use crate::queue::Micros;
 
 /// The outcome of a transaction or command.
@@ -60,6 +60,16 @@ impl HistoryEntry {
             Some((_, TransactionStatus::Rejected)) => Some(false),
             _ => self.visible_at.is_some_and(|at| at < read_start).then_some(true),
         }
+    }
+
+    /// Whether the entry increments the sequence.
+    fn is_increment(&self) -> bool {
+        matches!(
+            self.program,
+            Program::IncrementSequence
+                | Program::IncrementSequenceByScript
+                | Program::IncrementSequenceInMulti
+        )
     }
 
     /// If the entry is a transfer from or to `account`, returns the account at the transfer's other end.
@@ -101,7 +111,15 @@ struct RegisterHistory {
     plain_writes: Vec<Version>,
 }
 
-type Verdict = Result<(), String>;
+/// A set of the IDs in the history, with one flag for each ID. Every read is checked against the whole
+/// history, so lookups must take constant time.
+struct IdSet(Vec<bool>);
+
+impl IdSet {
+    fn contains(&self, id: &u64) -> bool {
+        self.0[*id as usize]
+    }
+}
 
 impl TransactionChecker {
     pub(super) fn new(has_two_phase_cas: bool) -> TransactionChecker {
@@ -117,6 +135,18 @@ impl TransactionChecker {
         let index = self.entries.partition_point(|(other_id, _)| *other_id < id);
         self.entries
             .insert(index, (id, HistoryEntry { program, started_at: now, ended: None, visible_at: None }));
+    }
+
+    /// The set of `ids`, which a read has returned.
+    ///
+    /// # Panics
+    /// If one of them is greater than the ID of every transaction or command that has begun.
+    fn id_set<'a>(&self, ids: impl IntoIterator<Item = &'a u64>) -> IdSet {
+        let mut flags = vec![false; self.entries.last().map_or(0, |(id, _)| *id as usize + 1)];
+        for &id in ids {
+            *flags.get_mut(id as usize).expect("a read returns only IDs that clients have written") = true;
+        }
+        IdSet(flags)
     }
 
     fn entry_mut(&mut self, id: u64) -> Option<&mut HistoryEntry> {
@@ -162,6 +192,7 @@ impl TransactionChecker {
             self.check_ledger_read(*account, ledger, (start, now))?;
         }
         if let [(account, ledger), (other_account, other_ledger)] = &observed.ledgers[..] {
+            let (ledger, other_ledger) = (self.id_set(ledger), self.id_set(other_ledger));
             for (id, entry) in &self.entries {
                 let is_shared = entry.other_account(*account) == Some(*other_account);
                 ensure!(
@@ -180,7 +211,7 @@ impl TransactionChecker {
         ledger: &[u64],
         (start, now): (Micros, Micros),
     ) -> Verdict {
-        let returned_ids: BTreeSet<u64> = ledger.iter().copied().collect();
+        let returned_ids = self.id_set(ledger);
         for (id, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.other_account(account).is_some())
         {
             let is_returned = returned_ids.contains(id);
@@ -217,17 +248,14 @@ impl TransactionChecker {
         number: i64,
         (start, now): (Micros, Micros),
     ) -> Verdict {
-        let is_increment = |entry: &&HistoryEntry| {
-            matches!(
-                entry.program,
-                Program::IncrementSequence
-                    | Program::IncrementSequenceByScript
-                    | Program::IncrementSequenceInMulti
-            )
-        };
-        let increments: Vec<_> = self.entries.iter().map(|(_, entry)| entry).filter(is_increment).collect();
-        let max = increments.iter().filter(|entry| entry.required_visibility(start) != Some(false)).count();
-        let min = increments.iter().filter(|entry| entry.required_visibility(start) == Some(true)).count();
+        let (mut min, mut max, mut has_unknown_outcome) = (0, 0, false);
+        for (_, entry) in self.entries.iter().filter(|(_, entry)| entry.is_increment()) {
+            let expected = entry.required_visibility(start);
+            min += usize::from(expected == Some(true));
+            max += usize::from(expected != Some(false));
+            has_unknown_outcome |= entry.program == Program::IncrementSequence
+                && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)));
+        }
         ensure!(
             (min..=max).contains(&(number as usize)),
             "the sequence is {number}, but between {min} and {max} increments have taken effect"
@@ -235,11 +263,7 @@ impl TransactionChecker {
         // If the outcome of a two-phase `INCR` is unknown, a read may observe that increment although a later
         // command does not. In that case, compare `number` only with the values that increments issued, and
         // ignore the values that reads returned.
-        let is_outcome_unknown = |entry: &HistoryEntry| {
-            entry.program == Program::IncrementSequence
-                && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)))
-        };
-        let has_unknown_outcome = self.has_two_phase_cas && increments.into_iter().any(is_outcome_unknown);
+        has_unknown_outcome &= self.has_two_phase_cas;
         let earlier_values = self
             .sequence_values
             .iter()
@@ -295,8 +319,7 @@ impl TransactionChecker {
     }
 
     fn check_accounts(&self, observed: &Observations, (start, now): (Micros, Micros)) -> Verdict {
-        let ledger = |(_, ledger): &(i64, Vec<u64>)| ledger.iter().copied().collect();
-        let ledgers: Vec<BTreeSet<u64>> = observed.accounts.iter().map(ledger).collect();
+        let ledgers: Vec<IdSet> = observed.accounts.iter().map(|(_, ledger)| self.id_set(ledger)).collect();
         let ledger_contains = |account: usize, id: &u64| ledgers[account].contains(id);
         // The lowest and the highest valid balance of each account.
         let mut balance_ranges = [(0, 0); ACCOUNT_COUNT];
@@ -345,7 +368,7 @@ impl TransactionChecker {
     fn check_jobs(&self, observed: &Observations, start: Micros) -> Verdict {
         let duplicate_ids = duplicates(observed.lists.iter().flatten().copied());
         ensure!(duplicate_ids.is_empty(), "jobs {duplicate_ids:?} occur twice: {:?}", observed.lists);
-        let jobs_on_lists: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
+        let jobs_on_lists = self.id_set(observed.lists.iter().flatten());
         for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::PushJob) {
             let expected = entry.required_visibility(start);
             let is_wrong = expected.is_some_and(|expected| expected != jobs_on_lists.contains(id));
@@ -361,7 +384,7 @@ impl TransactionChecker {
     /// Checks the final state of a run in which both sides of a network partition may have kept serving: no
     /// acknowledged job or transfer is lost, and no transfer is partially applied.
     pub(super) fn check_nothing_lost(&self, observed: &Observations) -> Verdict {
-        let jobs_on_lists: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
+        let jobs_on_lists = self.id_set(observed.lists.iter().flatten());
         for (id, entry) in &self.entries {
             if let (Program::Transfer { from, to, .. }, false) = (entry.program, observed.accounts.is_empty())
             {
