@@ -57,8 +57,8 @@ pub(crate) enum FaultKind {
 }
 
 impl FaultKind {
-    /// All kinds that do not need transactions.
-    pub(crate) const ALL: [FaultKind; 18] = [
+    /// The kinds that apply to every workload: all except [`FaultKind::CommitCrashes`].
+    pub(crate) const GENERAL: [FaultKind; 18] = [
         FaultKind::Partitions,
         FaultKind::OneWayPartitions,
         FaultKind::PairPartitions,

@@ -251,11 +251,11 @@ impl RunPlan {
                 _ if let Some(fault) = options.bug.and_then(PlantedBug::triggering_fault) => vec![fault],
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
-                (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),
+                (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::GENERAL),
                 // Most short runs omit clock storms, in which a majority of the clocks may jump. Nodes then
                 // reject each other's messages for up to an hour, so a short run would test nothing else.
                 (false, false) => {
-                    let kinds = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockStorms);
+                    let kinds = FaultKind::GENERAL.into_iter().filter(|kind| *kind != FaultKind::ClockStorms);
                     faults(&mut random, &kinds.collect::<Vec<FaultKind>>())
                 }
             },
@@ -276,7 +276,7 @@ impl RunPlan {
             [KeyKind::Register, KeyKind::Register, KeyKind::Mixed, KeyKind::Expiring, KeyKind::Counter];
         let keys = (0..TOMBSTONE_GC_KEYS).map(|index| Key::new(index, kinds[index % kinds.len()]));
         let tombstone_grace = scale * 36 * MINUTE;
-        let faults = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockJumps);
+        let faults = FaultKind::GENERAL.into_iter().filter(|kind| *kind != FaultKind::ClockJumps);
         let node_count = options.nodes.unwrap_or_else(|| random.pick(&[3, 3, 4, 5, 6]));
         RunPlan {
             node_count,

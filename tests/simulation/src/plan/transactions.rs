@@ -75,8 +75,11 @@ impl RunPlan {
                     FaultKind::ClockStorms | FaultKind::DiskLosses => false,
                     _ => true,
                 };
-                let kinds: Vec<FaultKind> =
-                    FaultKind::ALL.into_iter().filter(is_allowed).chain([FaultKind::CommitCrashes]).collect();
+                let kinds: Vec<FaultKind> = FaultKind::GENERAL
+                    .into_iter()
+                    .filter(is_allowed)
+                    .chain([FaultKind::CommitCrashes])
+                    .collect();
                 RunPlan {
                     transactions: settings(
                         if random_percent < 80 { QuorumMode::Strict } else { QuorumMode::Sloppy },
