@@ -45,6 +45,27 @@ fn scan_on_any_node_returns_every_key_once_even_while_a_node_is_down() {
     assert_eq!(found, (990..1000).map(|key| format!("scan:{key}")).collect());
 }
 
+/// With five nodes, the ring has hundreds of ranges with different replicas, and most of them are empty.
+#[test]
+fn keys_and_randomkey_find_the_few_keys_of_a_five_node_cluster() {
+    let cluster = Cluster::start(5);
+    let mut client = cluster.client(0);
+    assert_eq!(client.run("RANDOMKEY"), Reply::Null);
+    // The slots of these keys are 0, 2047, 2048 and 16383: the ends of the ring and of its first subrange.
+    let names = ["k596", "k41946", "k2423", "k10322"];
+    for name in names {
+        client.run(&format!("SET {name} v"));
+        assert_eq!(client.run("RANDOMKEY").text(), name);
+        assert_eq!(client.run("KEYS *").array().into_iter().map(Reply::text).collect::<Vec<_>>(), [name]);
+        client.run(&format!("DEL {name}"));
+    }
+    client.run(&format!("MSET {} v {} v", names[0], names[1]));
+    let change = [format!("DEL {}", names[1]), format!("MSET {} v {} v", names[2], names[3])];
+    let lines = [&["MULTI".into()], &change[..], &["KEYS *".into(), "EXEC".into()]].concat();
+    let keys = client.pipeline(&lines).pop().unwrap().array().pop().unwrap().array();
+    assert_eq!(keys.into_iter().map(Reply::text).collect::<Vec<_>>(), [names[0], names[2], names[3]]);
+}
+
 #[test]
 fn a_single_scan_call_skips_all_deleted_expired_and_flushed_keys_even_after_a_restart() {
     let mut cluster = Cluster::start(3);

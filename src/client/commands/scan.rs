@@ -8,11 +8,13 @@
 
 use gyre_commands::args::is_keyword;
 use gyre_commands::footprint::Footprint;
+use gyre_commands::gather::gather;
 use gyre_commands::value::{self, exists};
 use gyre_commands::{CommandError, CommandResult, glob, options};
 use gyre_protocol::{OwnedArgs, Reply};
-use gyre_storage::KeysPage;
 use gyre_storage::key::slot_of;
+use gyre_storage::{KeysPage, LiveKey};
+use rand::seq::IndexedRandom;
 
 use crate::client::shared::read_ahead::{self, ScanParameters};
 use crate::client::state::CommandContext;
@@ -27,6 +29,10 @@ const SCAN_KEYS_MAX: usize = 10_000;
 const KEYS_COMMAND_PAGE_SIZE: usize = 10_000;
 /// The number of adjacent keys from which RANDOMKEY picks one.
 const RANDOMKEY_PAGE_SIZE: usize = 32;
+/// A command that searches the whole ring scans this many subranges concurrently. A scan needs one round trip
+/// for each range of slots with the same replicas, and a cluster with more nodes than replicas has hundreds of
+/// such ranges.
+const SUBRANGES_MAX: u64 = 8;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
 pub async fn scan(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
@@ -65,9 +71,21 @@ pub async fn keys(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         return Ok(Reply::Array(key_replies.into_iter().collect()));
     }
     let matcher = glob::Matcher::new(pattern)?;
-    let (start, end) = range_of_pattern(pattern);
-    let (mut key_replies, footprint) = (Vec::new(), Footprint::default());
-    let mut next_start = Some(start);
+    let footprint = Footprint::default();
+    let subranges = split_range(range_of_pattern(pattern));
+    let key_replies = gather(subranges, |range| matching_keys_in(cx, range, &matcher, &footprint)).await?;
+    Ok(Reply::Array(key_replies.into_iter().flatten().collect()))
+}
+
+/// Lists the keys that match `matcher` and whose position prefixes are in `start..end`. Their memory is
+/// counted in `footprint`.
+async fn matching_keys_in(
+    cx: &CommandContext,
+    (start, end): (u64, u64),
+    matcher: &glob::Matcher<'_>,
+    footprint: &Footprint,
+) -> Result<Vec<Reply>, CommandError> {
+    let (mut key_replies, mut next_start) = (Vec::new(), Some(start));
     while let Some(start) = next_start {
         let page = cx.scan(cx.db(), start, end, KEYS_COMMAND_PAGE_SIZE).await?;
         next_start = next_position(&page, start, end);
@@ -76,31 +94,40 @@ pub async fn keys(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         footprint.add_values(cx, matching_keys.iter().map(Reply::memory_bytes).sum())?;
         key_replies.extend(matching_keys);
     }
-    Ok(Reply::Array(key_replies))
+    Ok(key_replies)
 }
 
 /// `RANDOMKEY`: picks a random ring position, and returns one of the first few keys that follow it. The
-/// choice is nearly uniform, because keys are spread evenly over the ring.
+/// choice is nearly uniform, because keys are spread evenly over the ring. If the first page is empty, the
+/// database has few keys, and the command searches the whole ring.
 pub async fn randomkey(cx: &CommandContext) -> CommandResult {
-    let random_position = rand::random_range(0..RING_END);
-    let key_name = match random_key_in(cx, random_position, RING_END).await? {
-        Some(key) => Some(key),
-        None => random_key_in(cx, 0, random_position).await?,
-    };
-    Ok(key_name.map_or(Reply::Null, Reply::Bulk))
+    let page = cx.scan(cx.db(), rand::random_range(0..RING_END), RING_END, RANDOMKEY_PAGE_SIZE).await?;
+    let mut keys = page.keys;
+    if keys.is_empty() {
+        let pages = gather(split_range((0, RING_END)), |range| first_keys_in(cx, range)).await?;
+        keys.extend(pages.into_iter().flatten());
+    }
+    Ok(keys.choose(&mut rand::rng()).map_or(Reply::Null, |key| Reply::bulk(&key.name[..])))
 }
 
-/// Reads the first few keys whose position prefixes are in `start..end`, and picks one of them at random.
-async fn random_key_in(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
-    let mut next_start = (start < end).then_some(start);
+/// Reads the first few keys whose position prefixes are in `start..end`.
+async fn first_keys_in(cx: &CommandContext, (start, end): (u64, u64)) -> Result<Vec<LiveKey>, CommandError> {
+    let mut next_start = Some(start);
     while let Some(start) = next_start {
-        let mut page = cx.scan(cx.db(), start, end, RANDOMKEY_PAGE_SIZE).await?;
+        let page = cx.scan(cx.db(), start, end, RANDOMKEY_PAGE_SIZE).await?;
         if !page.keys.is_empty() {
-            return Ok(Some(page.keys.swap_remove(rand::random_range(0..page.keys.len())).name));
+            return Ok(page.keys);
         }
         next_start = next_position(&page, start, end);
     }
-    Ok(None)
+    Ok(Vec::new())
+}
+
+/// Splits `start..end`, which consists of whole slots, into at most [`SUBRANGES_MAX`] ranges of whole slots.
+fn split_range((start, end): (u64, u64)) -> impl Iterator<Item = (u64, u64)> {
+    let length = (end - start).div_ceil(SUBRANGES_MAX).next_multiple_of(PREFIXES_PER_SLOT);
+    let starts = (0..SUBRANGES_MAX).map(move |index| start + index * length);
+    starts.take_while(move |&from| from < end).map(move |from| (from, end.min(from + length)))
 }
 
 /// The position at which to continue after a page that began at `page_start`. That position is always after
@@ -151,6 +178,19 @@ mod tests {
     fn a_pattern_without_a_literal_hash_tag_needs_a_scan_of_all_slots() {
         for pattern in ["*", "{u*}x", "*{user}", "{}{a}*", "{user*", "user*", "x?{user}", "{us\\er}*"] {
             assert_eq!(range_of_pattern(pattern.as_bytes()), (0, RING_END), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn subranges_cover_a_range_exactly_and_never_split_a_slot() {
+        for (slot_count, subrange_count) in [(1, 1), (7, 7), (9, 5), (16_384, 8)] {
+            let start = RING_END - slot_count * PREFIXES_PER_SLOT;
+            let subranges = Vec::from_iter(split_range((start, RING_END)));
+            let end = subranges.iter().fold(start, |previous_end, &(from, end)| {
+                assert!(from == previous_end && from < end && end.is_multiple_of(PREFIXES_PER_SLOT));
+                end
+            });
+            assert_eq!((end, subranges.len()), (RING_END, subrange_count));
         }
     }
 
