@@ -200,8 +200,9 @@ impl RowCache {
         // Read from each entry so that the CPU loads it. The values that are read do not matter.
         let read_byte = |bytes: &[u8], index| usize::from(bytes.get(index).copied().unwrap_or(0));
         let read_entry = |Entry { bytes, collection, .. }: &Entry| {
-            let ref_counts = Arc::strong_count(bytes) ^ collection.as_ref().map_or(0, Arc::strong_count);
-            ref_counts ^ read_byte(bytes, bytes.len() / 2) ^ read_byte(bytes, bytes.len().wrapping_sub(1))
+            let elements = collection.as_ref().map_or(0, |c| Arc::strong_count(c) ^ c.elements().prefetch());
+            let head = read_byte(bytes, bytes.len() / 2) ^ read_byte(bytes, bytes.len().wrapping_sub(1));
+            Arc::strong_count(bytes) ^ head ^ elements
         };
         let checksum = entries.iter().zip(hashes).fold(0, |sum, (entry, hash)| {
             // A key without an entry will be looked up in the Bloom filter next.

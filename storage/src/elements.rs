@@ -101,6 +101,9 @@ impl Eq for Elements {}
 /// A sorted set with at least this many members always has a score index.
 const SCORE_INDEX_MEMBERS_MIN: usize = 1_024;
 
+/// How many elements [`Elements::prefetch`] reads.
+const PREFETCH_ELEMENTS_MAX: usize = 8;
+
 /// Memory overhead of an element, in addition to its content.
 pub(crate) const ELEMENT_OVERHEAD_BYTES: usize = size_of::<Element>() + 24;
 
@@ -408,6 +411,13 @@ impl Elements {
         self.bytes
     }
 
+    /// Reads the first elements of a small collection, so that the CPU loads them into its cache. The result
+    /// has no meaning.
+    pub(crate) fn prefetch(&self) -> usize {
+        let elements = self.live.root_items().iter().take(PREFETCH_ELEMENTS_MAX);
+        elements.fold(self.bytes, |sum, element| sum ^ element.id.kind as usize)
+    }
+
     /// The collection's type; `None` if no element is live.
     pub fn kind(&self) -> Option<ElementKind> {
         ElementKind::TYPES.into_iter().find(|kind| self.has_any(*kind))
@@ -474,9 +484,9 @@ impl Elements {
 
     fn score_index(&self) -> &ScoreIndex {
         self.by_score.get_or_init(|| {
-            let members = self.iter(ElementKind::SortedSet, 0).cloned().map(ScoredMember);
-            let mut members: Vec<(u64, ScoredMember)> =
-                members.map(|member| (member.interpolation_key(), member)).collect();
+            let mut members = Vec::with_capacity(self.len(ElementKind::SortedSet));
+            let unsorted = self.iter(ElementKind::SortedSet, 0).cloned().map(ScoredMember);
+            members.extend(unsorted.map(|member| (member.interpolation_key(), member)));
             members.sort_unstable();
             ScoreIndex(members.into_iter().map(|(_, member)| member).collect())
         })

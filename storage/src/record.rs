@@ -334,7 +334,9 @@ impl Record {
     /// The version of the newest register row, or [`Version::ZERO`] if there is none. New counter rows use it
     /// as their base.
     pub fn base(&self) -> Version {
-        self.register().map_or(Version::ZERO, |register| register.version)
+        let head = self.head();
+        let has_register = head.first().is_some_and(|flags| flags & REGISTER_FLAG != 0);
+        version_at(head, HEADER_BYTES).filter(|_| has_register).unwrap_or(Version::ZERO)
     }
 
     /// All counter cells, by ascending actor, including those that a newer register row has superseded.
@@ -374,6 +376,9 @@ impl Record {
     }
 
     fn newest_version_from_base(&self, base_min: Version) -> Version {
+        if self.is_register_only() {
+            return self.base();
+        }
         let newest_register_or_element =
             self.elements().map_or(self.base(), |elements| elements.newest_version().max(self.base()));
         let counters = self.counters().filter(|cell| cell.base >= base_min).map(|cell| cell.version);
@@ -408,12 +413,13 @@ impl Record {
 
     fn digest_with(&self, digest_elements: impl FnOnce(&Elements) -> u64) -> u64 {
         let base = self.base();
-        let digest = self
-            .counters()
-            .filter(|cell| cell.base >= base)
-            .fold(mix(mix(0, base.hlc.0), base.node), |digest, cell| {
-                mix(mix(mix(digest, cell.actor), cell.version.hlc.0), cell.version.node)
-            });
+        let digest = mix(mix(0, base.hlc.0), base.node);
+        if self.is_register_only() {
+            return digest;
+        }
+        let digest = self.counters().filter(|cell| cell.base >= base).fold(digest, |digest, cell| {
+            mix(mix(mix(digest, cell.actor), cell.version.hlc.0), cell.version.node)
+        });
         // Invert the bits of the actor ID, to distinguish the actor's sibling cell from its counter cell.
         let digest = self.sibling_cells().fold(digest, |digest, cell| {
             mix(mix(mix(digest, !cell.actor), cell.version.hlc.0), cell.version.node)

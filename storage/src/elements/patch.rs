@@ -13,6 +13,12 @@ use crate::version::{Hlc, UnixMillis, Version};
 /// follow it.
 const VERSION_DIRECTIVE: ElementId = ElementId { kind: ElementKind::Metadata, raw: u128::MAX };
 
+/// The initial capacity of a patch, which is enough for most commands. Growing a buffer in small steps would
+/// cost more than encoding the patch.
+const TYPICAL_BYTES: usize = 256;
+/// The initial capacity of a decoded patch.
+const TYPICAL_ENTRY_COUNT: usize = 8;
+
 /// A list of entries, each of which writes or deletes one element. An entry has the version of the row that
 /// carries the patch, unless it follows a [`VERSION_DIRECTIVE`]. Each entry is encoded as follows:
 ///
@@ -59,7 +65,7 @@ impl Patch {
     /// # Panics
     /// If `encoded` is malformed.
     pub fn with_expiry(encoded: &[u8], expiry: Option<UnixMillis>) -> Patch {
-        let mut patch = Patch(Vec::with_capacity(encoded.len() + size_of::<ElementId>()));
+        let mut patch = Patch(Vec::with_capacity(encoded.len() + 2 * size_of::<ElementId>()));
         patch.set_expiry(expiry);
         let mut current_version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
         let entries = Patch::decode(encoded, current_version).expect("the patch is valid");
@@ -90,8 +96,8 @@ impl Patch {
 
     /// Adds an entry that writes the element `id`.
     pub fn put(&mut self, id: ElementId, name: &[u8], value: &[u8]) {
-        self.0.reserve(2 * size_of::<ElementId>() + name.len() + value.len());
         self.put_id(id);
+        self.0.reserve(size_of::<ElementId>() + name.len() + value.len());
         let name_len = name.len() as u64;
         varint::put(&mut self.0, (varint::length(name_len) + name.len() + value.len() + 1) as u64);
         varint::put(&mut self.0, name_len);
@@ -140,6 +146,9 @@ impl Patch {
     }
 
     fn put_id(&mut self, id: ElementId) {
+        if self.0.capacity() == 0 {
+            self.0.reserve(TYPICAL_BYTES);
+        }
         id.put(&mut self.0);
     }
 
@@ -151,7 +160,7 @@ impl Patch {
     /// Decodes a patch. `version` is the version of the row that carries it. Returns `None` if `bytes` is
     /// malformed.
     pub fn decode(bytes: &[u8], mut version: Version) -> Option<Vec<PatchedElement<'_>>> {
-        let (mut elements, mut remaining) = (Vec::new(), bytes);
+        let (mut elements, mut remaining) = (Vec::with_capacity(TYPICAL_ENTRY_COUNT), bytes);
         while !remaining.is_empty() {
             let (&kind, tail) = remaining.split_first()?;
             let (raw, tail) = tail.split_first_chunk::<16>()?;

@@ -42,10 +42,25 @@ pub(crate) struct Sequence<T: Item> {
     root: Option<Arc<Node<T>>>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 enum Node<T: Item> {
     Leaf(Vec<T>),
     Branch(Vec<Child<T>>),
+}
+
+/// A node is cloned in order to be modified. The copy of a leaf has room for one more item, so that an
+/// insertion need not copy the items a second time.
+impl<T: Item> Clone for Node<T> {
+    fn clone(&self) -> Node<T> {
+        match self {
+            Node::Leaf(items) => {
+                let mut copy = Vec::with_capacity(items.len() + 1);
+                copy.extend_from_slice(items);
+                Node::Leaf(copy)
+            }
+            Node::Branch(children) => Node::Branch(children.clone()),
+        }
+    }
 }
 
 /// An entry of a branch, which refers to one subtree.
@@ -133,6 +148,11 @@ impl<T: Item> Default for Sequence<T> {
 impl<T: Item> Sequence<T> {
     pub(crate) fn len(&self) -> usize {
         self.root.as_deref().map_or(0, Node::len)
+    }
+
+    /// The items, if they all fit in the root node. Otherwise the result is empty.
+    pub(crate) fn root_items(&self) -> &[T] {
+        if let Some(Node::Leaf(items)) = self.root.as_deref() { items } else { &[] }
     }
 
     /// The item with `key`.
@@ -297,7 +317,7 @@ impl<T: Item> Node<T> {
                 if is_found && let Some(previous) = items.get_mut(index) {
                     return (Some(std::mem::replace(previous, item)), None);
                 }
-                if items.len() >= MERGED_ENTRIES_MAX {
+                if items.len() >= MERGED_ENTRIES_MAX.max(items.capacity()) {
                     // Reserve exactly the maximum size of a node. If the `Vec` grew by doubling, its capacity
                     // could exceed that size.
                     items.reserve_exact(NODE_ENTRIES_MAX + 1 - items.len());

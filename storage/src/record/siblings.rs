@@ -287,6 +287,9 @@ impl Record {
     }
 
     fn sibling_block(&self) -> Option<&[u8]> {
+        if !self.has_sibling_cells() {
+            return None;
+        }
         let (offset, bytes) = (self.siblings_offset(), self.sibling_block_bytes()?);
         self.head().get(offset..offset.checked_add(bytes)?)
     }
