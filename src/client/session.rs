@@ -425,9 +425,10 @@ impl Session {
         if self.settings.multi.is_some() && command.is(ServerCommand::Exec) {
             // As in Redis, the slow log shows the commands of a transaction instead of its `EXEC`.
             let commands = self.queue.transaction.commands().iter().take(slowlog::EXEC_COMMANDS_MAX);
-            commands.for_each(|(_, arguments)| self.arguments.push(sequence, arguments.args()));
+            commands
+                .for_each(|(command, arguments)| self.arguments.push(sequence, command, arguments.args()));
         } else {
-            self.arguments.push(sequence, args);
+            self.arguments.push(sequence, command, args);
         }
         self.pipeline.begin(PendingCommand {
             key_hash,
@@ -491,7 +492,7 @@ impl Session {
                 wall_us(),
                 settings.db,
                 self.entry.address,
-                &slowlog::shorten_arguments(args.iter()),
+                &slowlog::LoggedArguments::new(command, args).render(),
             );
             self.connections.shared.monitors.add_line(&line, now);
         }

@@ -4,12 +4,11 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gyre_commands::ServerCommand;
+use bytes::{Buf, BufMut, BytesMut};
 use gyre_commands::args::is_keyword;
-use gyre_commands::{CommandSpec, table};
+use gyre_commands::{CommandSpec, ServerCommand};
 use gyre_protocol::Args;
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 
 use crate::config::Config;
 
@@ -19,7 +18,7 @@ const ARGUMENTS_MAX: usize = 32;
 const ARGUMENT_BYTES_MAX: usize = 128;
 /// The maximum number of commands that are logged for one slow `EXEC`.
 pub const EXEC_COMMANDS_MAX: usize = 16;
-/// [`ArgumentQueue`] frees buffers that are larger than this when it becomes empty.
+/// [`ArgumentQueue`] frees a buffer of at least this size when it becomes empty.
 const IDLE_QUEUE_BYTES_MAX: usize = 32 << 10;
 /// The placeholder for a credential, such as a password.
 const REDACTED: &[u8] = b"(redacted)";
@@ -33,14 +32,12 @@ pub struct SlowEntry {
     pub unix_seconds: u64,
     /// The time from the command's arrival to its reply, in microseconds.
     pub duration_us: u64,
-    /// The command's name and arguments, shortened by [`shorten_arguments`].
-    pub arguments: Vec<Vec<u8>>,
+    pub arguments: LoggedArguments,
     pub address: SocketAddr,
     pub client_name: Vec<u8>,
 }
 
-/// A bounded log of slow commands that all workers share. Only slow commands are added, so there is little
-/// contention for its lock.
+/// A bounded log of slow commands that all workers share.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     next_id: AtomicU64,
@@ -61,7 +58,7 @@ impl SlowLog {
         entries_max: usize,
         duration_us: u64,
         unix_seconds: u64,
-        arguments: Vec<Vec<u8>>,
+        arguments: LoggedArguments,
         address: SocketAddr,
         client_name: &[u8],
     ) {
@@ -88,79 +85,92 @@ impl SlowLog {
     }
 }
 
-/// The arguments of a connection's commands in flight, as far as the slow log would show them. Whether a
-/// command is slow is known only when it completes, and the read buffer has been reused by then.
+/// The name and arguments of a command, shortened and without credentials.
 ///
-/// All commands share the same ring buffers, so keeping the arguments costs no allocation per command.
-#[derive(Default)]
-pub struct ArgumentQueue {
-    commands: VecDeque<QueuedCommand>,
-    /// The full length of each retained argument.
-    lengths: VecDeque<usize>,
-    /// The first [`ARGUMENT_BYTES_MAX`] bytes of each retained argument.
-    prefixes: VecDeque<u8>,
+/// On a saturated node, every pipelined command can exceed the slow log's threshold. The arguments are
+/// therefore kept in one buffer, and split only when the log is read. The buffer holds the number of
+/// arguments, and then the full length and the [prefix](prefix_of) of each retained argument.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoggedArguments(Vec<u8>);
+
+impl LoggedArguments {
+    /// Shortens `args`, which are a call of `command`.
+    pub fn new(command: &CommandSpec, args: Args<'_>) -> LoggedArguments {
+        let mut encoded = Vec::new();
+        encode_arguments(&mut encoded, command, args);
+        LoggedArguments(encoded)
+    }
+
+    /// The arguments as Redis shows them in its slow log. Excess arguments are replaced by a note such as
+    /// `... (3 more arguments)`, and the end of a long argument by a note such as `... (7 more bytes)`.
+    pub fn render(&self) -> Vec<Vec<u8>> {
+        let take_length = |bytes: &mut &[u8]| usize::try_from(bytes.get_u64_le()).expect("it was a usize");
+        let (mut remaining, mut arguments) = (&self.0[..], Vec::new());
+        let count = take_length(&mut remaining);
+        while !remaining.is_empty() {
+            let full_length = take_length(&mut remaining);
+            let (prefix, rest) = remaining.split_at(full_length.min(ARGUMENT_BYTES_MAX));
+            remaining = rest;
+            arguments.push(with_truncation_note(prefix, full_length));
+        }
+        if count > arguments.len() {
+            arguments.push(format!("... ({} more arguments)", count - arguments.len()).into_bytes());
+        }
+        arguments
+    }
 }
 
-struct QueuedCommand {
-    sequence: u32,
-    argument_count: usize,
-    /// How many bytes of [`ArgumentQueue::prefixes`] belong to the command.
-    prefix_bytes: usize,
+/// Appends the encoding of [`LoggedArguments`] to `out`.
+fn encode_arguments(out: &mut impl BufMut, command: &CommandSpec, args: Args<'_>) {
+    let retained_count = if args.len() > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { args.len() };
+    out.put_u64_le(args.len() as u64);
+    for (index, argument) in args.iter().take(retained_count).enumerate() {
+        let argument = if is_credential(command, args, index) { REDACTED } else { argument };
+        out.put_u64_le(argument.len() as u64);
+        out.put_slice(prefix_of(argument));
+    }
+}
+
+/// The [`LoggedArguments`] of a connection's commands in flight. Whether a command is slow is known only when
+/// it completes, and the read buffer has been reused by then.
+///
+/// All commands share one buffer, so keeping the arguments costs no allocation per command.
+#[derive(Default)]
+pub struct ArgumentQueue {
+    /// The sequence number of each command, and how many bytes of `encoded` belong to it.
+    commands: VecDeque<(u32, usize)>,
+    encoded: BytesMut,
 }
 
 impl ArgumentQueue {
-    /// Keeps the arguments of the command with the number `sequence`.
-    pub fn push(&mut self, sequence: u32, args: Args<'_>) {
-        let bytes_before = self.prefixes.len();
-        for argument in args.iter().take(retained_count(args.len())) {
-            self.lengths.push_back(argument.len());
-            self.prefixes.extend(prefix_of(argument));
-        }
-        let prefix_bytes = self.prefixes.len() - bytes_before;
-        self.commands.push_back(QueuedCommand { sequence, argument_count: args.len(), prefix_bytes });
+    /// Keeps the arguments of `command`, which has the number `sequence`.
+    pub fn push(&mut self, sequence: u32, command: &CommandSpec, args: Args<'_>) {
+        let bytes_before = self.encoded.len();
+        encode_arguments(&mut self.encoded, command, args);
+        self.commands.push_back((sequence, self.encoded.len() - bytes_before));
     }
 
-    /// The [shortened](shorten_arguments) arguments of each command that is queued under `sequence`.
-    pub fn get(&mut self, sequence: u32) -> impl Iterator<Item = Vec<Vec<u8>>> {
-        let (mut prefixes, mut lengths) =
-            (&*self.prefixes.make_contiguous(), &*self.lengths.make_contiguous());
-        self.commands.iter().filter_map(move |command| {
-            let mut bytes = prefixes.split_off(..command.prefix_bytes)?;
-            let retained = lengths
-                .split_off(..retained_count(command.argument_count))?
-                .iter()
-                .filter_map(|&length| Some((bytes.split_off(..length.min(ARGUMENT_BYTES_MAX))?, length)));
-            (command.sequence == sequence).then(|| render_arguments(retained, command.argument_count))
-        })
+    /// The arguments of each command that is queued under `sequence`.
+    pub fn get(&self, sequence: u32) -> impl Iterator<Item = LoggedArguments> {
+        let mut remaining = &self.encoded[..];
+        self.commands
+            .iter()
+            .map_while(move |&(queued, bytes)| Some((queued, remaining.split_off(..bytes)?)))
+            .skip_while(move |&(queued, _)| queued != sequence)
+            .take_while(move |&(queued, _)| queued == sequence)
+            .map(|(_, encoded)| LoggedArguments(encoded.to_vec()))
     }
 
     /// Removes the oldest commands, up to the first whose sequence number satisfies `is_needed`.
     pub fn discard_until(&mut self, is_needed: impl Fn(u32) -> bool) {
-        while let Some(command) = self.commands.pop_front_if(|command| !is_needed(command.sequence)) {
-            self.lengths.drain(..retained_count(command.argument_count));
-            self.prefixes.drain(..command.prefix_bytes);
+        while let Some((_, bytes)) = self.commands.pop_front_if(|(sequence, _)| !is_needed(*sequence)) {
+            self.encoded.advance(bytes);
         }
-        if self.commands.is_empty()
-            && self.prefixes.capacity() + self.lengths.capacity() * size_of::<usize>() > IDLE_QUEUE_BYTES_MAX
-        {
+        // Unlike `capacity`, `try_reclaim` also counts the part of the buffer that has been consumed.
+        if self.commands.is_empty() && self.encoded.try_reclaim(IDLE_QUEUE_BYTES_MAX) {
             *self = ArgumentQueue::default();
         }
     }
-}
-
-/// Shortens the arguments as Redis does for its slow log. Excess arguments are replaced by a note such as
-/// `... (3 more arguments)`, and the end of a long argument by a note such as `... (7 more bytes)`.
-/// Credentials are redacted.
-pub fn shorten_arguments<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
-    let count = arguments.len();
-    let retained =
-        arguments.take(retained_count(count)).map(|argument| (prefix_of(argument), argument.len()));
-    render_arguments(retained, count)
-}
-
-/// How many of a command's `count` arguments are logged.
-fn retained_count(count: usize) -> usize {
-    if count > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { count }
 }
 
 /// The part of `argument` that is logged.
@@ -168,31 +178,12 @@ fn prefix_of(argument: &[u8]) -> &[u8] {
     argument.get(..ARGUMENT_BYTES_MAX).unwrap_or(argument)
 }
 
-/// Builds the logged form of a command that has `count` arguments, from the prefix and the full length of each
-/// `retained` argument.
-fn render_arguments<'a>(retained: impl Iterator<Item = (&'a [u8], usize)>, count: usize) -> Vec<Vec<u8>> {
-    let (prefixes, lengths): (SmallVec<[_; ARGUMENTS_MAX]>, SmallVec<[_; ARGUMENTS_MAX]>) = retained.unzip();
-    let command = prefixes.first().and_then(|name| table::lookup(name));
-    let may_have_credentials = !command.is_some_and(CommandSpec::is_data_command);
-    let logged = prefixes.iter().zip(&lengths).enumerate().map(|(index, (prefix, length))| {
-        if may_have_credentials && is_credential(&prefixes, index) {
-            REDACTED.to_vec()
-        } else {
-            with_truncation_note(prefix, *length)
-        }
-    });
-    let omission_note = (count > prefixes.len())
-        .then(|| format!("... ({} more arguments)", count - prefixes.len()).into_bytes());
-    logged.chain(omission_note).collect()
-}
-
 /// Whether the argument at `index` is a credential in AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
-fn is_credential(arguments: &[&[u8]], index: usize) -> bool {
-    let argument_is =
-        |index: usize, name: &str| arguments.get(index).is_some_and(|argument| is_keyword(argument, name));
+#[inline]
+fn is_credential(command: &CommandSpec, args: Args<'_>, index: usize) -> bool {
+    let argument_is = |index: usize, name: &str| is_keyword(args.arg(index), name);
     let follows = |names: &[&str]| index > 0 && names.iter().any(|name| argument_is(index - 1, name));
-    let names: gyre_protocol::OwnedArgs = arguments.iter().take(2).map(|name| prefix_of(name)).collect();
-    match gyre_commands::table::find_by_args(names.args()).and_then(|command| command.server_command()) {
+    match command.server_command() {
         Some(ServerCommand::Auth) => index > 0,
         Some(ServerCommand::Hello) => follows(&["auth"]) || index > 1 && argument_is(index - 2, "auth"),
         Some(ServerCommand::AclSetuser) => index > 1,
@@ -218,90 +209,98 @@ fn with_truncation_note(prefix: &[u8], full_length: usize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use gyre_commands::table;
+    use gyre_protocol::OwnedArgs;
+
     use super::*;
 
     const CLIENT_ADDRESS: &str = "127.0.0.1:5000";
 
-    fn record(log: &SlowLog, arguments: &[&[u8]]) {
-        log.record(
-            3,
-            10,
-            1_700_000_000,
-            shorten_arguments(arguments.iter().copied()),
-            CLIENT_ADDRESS.parse().unwrap(),
-            b"app",
-        );
+    fn parse(line: &str) -> (&'static CommandSpec, OwnedArgs) {
+        let arguments: OwnedArgs = line.split(' ').collect();
+        (table::resolve(arguments.args()).unwrap(), arguments)
     }
 
-    fn logged(arguments: &[&str]) -> String {
-        let args = shorten_arguments(arguments.iter().map(|arg| arg.as_bytes()));
-        args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect::<Vec<_>>().join(" ")
+    fn shorten(line: &str) -> LoggedArguments {
+        let (command, arguments) = parse(line);
+        LoggedArguments::new(command, arguments.args())
+    }
+
+    fn record(log: &SlowLog, entries_max: usize, line: &str) {
+        log.record(entries_max, 10, 1_700_000_000, shorten(line), CLIENT_ADDRESS.parse().unwrap(), b"app");
+    }
+
+    fn logged(line: &str) -> String {
+        String::from_utf8(shorten(line).render().join(&b' ')).unwrap()
     }
 
     #[test]
     fn the_newest_entries_are_retained_and_ids_keep_increasing_after_a_reset() {
         let log = SlowLog::default();
-        for key in [b"a", b"b", b"c", b"d"] {
-            record(&log, &[b"get", key]);
+        for key in ["a", "b", "c", "d"] {
+            record(&log, 3, &format!("get {key}"));
         }
         let ids: Vec<u64> = log.latest(10).iter().map(|entry| entry.id).collect();
         assert_eq!(ids, [3, 2, 1]);
-        assert_eq!(log.latest(1)[0].arguments, [b"get".to_vec(), b"d".to_vec()]);
+        assert_eq!(log.latest(1)[0].arguments.render(), [b"get".to_vec(), b"d".to_vec()]);
         log.reset();
         assert_eq!(log.len(), 0);
-        record(&log, &[b"ping"]);
+        record(&log, 3, "ping");
         assert_eq!(log.latest(10)[0].id, 4);
     }
 
     #[test]
     fn a_log_with_a_maximum_length_of_zero_keeps_no_entries() {
         let log = SlowLog::default();
-        log.record(0, 1, 1, vec![b"ping".to_vec()], CLIENT_ADDRESS.parse().unwrap(), b"");
+        record(&log, 0, "ping");
         assert_eq!(log.len(), 0);
     }
 
     #[test]
     fn long_arguments_and_long_argument_lists_are_truncated_as_in_redis() {
-        let long_argument = vec![b'x'; 130];
-        let args = shorten_arguments([&b"set"[..], b"k", &long_argument].into_iter());
-        assert_eq!(args[2], [&[b'x'; 128][..], b"... (2 more bytes)"].concat());
-        let argument_at_limit = vec![b'x'; 128];
-        assert_eq!(shorten_arguments([&argument_at_limit[..]].into_iter())[0], argument_at_limit);
+        let at_limit = format!("set k {}", "x".repeat(128));
+        assert_eq!(logged(&at_limit), at_limit);
+        assert_eq!(logged(&format!("{at_limit}xx")), format!("{at_limit}... (2 more bytes)"));
 
-        let many_arguments = vec![&b"k"[..]; 33];
-        let args = shorten_arguments(many_arguments.iter().copied());
-        assert_eq!(args.len(), 32);
-        assert_eq!(args[31], b"... (2 more arguments)");
-        assert_eq!(shorten_arguments(many_arguments.iter().take(32).copied()).len(), 32);
+        let del = |key_count| format!("del{}", " k".repeat(key_count));
+        assert_eq!(logged(&del(31)), del(31));
+        assert_eq!(logged(&del(32)), format!("{} ... (2 more arguments)", del(30)));
     }
 
     #[test]
     fn queued_arguments_are_logged_like_the_original_ones() {
         let lines =
             ["get k".into(), format!("set  {}", "v".repeat(200)), "del ".repeat(40), "auth pass".into()];
-        let commands = lines.map(|line| line.split(' ').collect::<gyre_protocol::OwnedArgs>());
         let mut queue = ArgumentQueue::default();
-        for (sequence, command) in (0..100).zip(commands.iter().cycle()) {
-            queue.push(sequence, command.args());
+        for (sequence, line) in (0..100).zip(lines.iter().cycle()) {
+            let (command, arguments) = parse(line);
+            (0..2).for_each(|_| queue.push(sequence, command, arguments.args()));
             queue.discard_until(|queued| queued + 2 >= sequence);
-            assert_eq!(queue.get(sequence).next(), Some(shorten_arguments(command.from(0))));
+            assert_eq!(Vec::from_iter(queue.get(sequence)), [shorten(line), shorten(line)]);
             assert_eq!(queue.get(sequence.wrapping_sub(3)).next(), None);
         }
     }
 
     #[test]
+    fn an_idle_queue_frees_a_large_buffer() {
+        let (mut queue, (command, arguments)) = (ArgumentQueue::default(), parse("get k"));
+        (0..10_000).for_each(|sequence| queue.push(sequence, command, arguments.args()));
+        queue.discard_until(|_| false);
+        assert!(!queue.encoded.try_reclaim(1));
+    }
+
+    #[test]
     fn passwords_never_enter_the_log() {
-        assert_eq!(logged(&["AUTH", "user", "pass"]), "AUTH (redacted) (redacted)");
-        assert_eq!(
-            logged(&["hello", "3", "AUTH", "user", "pass", "SETNAME", "me"]),
-            "hello 3 AUTH (redacted) (redacted) SETNAME me"
-        );
-        assert_eq!(
-            logged(&["config", "set", "maxclients", "5", "requirepass", "pass"]),
-            "config set maxclients 5 requirepass (redacted)"
-        );
-        assert_eq!(logged(&["acl", "setuser", "me", ">pass"]), "acl setuser (redacted) (redacted)");
-        assert_eq!(logged(&["set", "auth", "requirepass"]), "set auth requirepass");
+        for (line, expected) in [
+            ("AUTH user s3cr3t", "AUTH (redacted) (redacted)"),
+            ("hello 3 AUTH user s3cr3t SETNAME me", "hello 3 AUTH (redacted) (redacted) SETNAME me"),
+            ("config set maxclients 5 requirepass s3cr3t", "config set maxclients 5 requirepass (redacted)"),
+            ("acl setuser me >s3cr3t", "acl setuser (redacted) (redacted)"),
+            ("set auth requirepass", "set auth requirepass"),
+        ] {
+            assert_eq!(logged(line), expected);
+            assert!(!String::from_utf8_lossy(&shorten(line).0).contains("s3cr3t"));
+        }
     }
 
     #[test]

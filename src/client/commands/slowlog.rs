@@ -42,7 +42,7 @@ fn entry_reply(entry: SlowEntry) -> Reply {
         number(entry.id),
         number(entry.unix_seconds),
         number(entry.duration_us),
-        Reply::Array(entry.arguments.into_iter().map(Reply::Bulk).collect()),
+        Reply::Array(entry.arguments.render().into_iter().map(Reply::Bulk).collect()),
         Reply::text(entry.address.to_string()),
         Reply::Bulk(entry.client_name),
     ])
@@ -50,22 +50,18 @@ fn entry_reply(entry: SlowEntry) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use gyre_commands::table;
     use gyre_protocol::OwnedArgs;
 
     use super::*;
+    use crate::client::slowlog::LoggedArguments;
 
     fn log(entry_count: usize) -> SlowLog {
         let log = SlowLog::default();
         for _ in 0..entry_count {
-            let args = [&b"get"[..], b"k"];
-            log.record(
-                128,
-                42,
-                1_700_000_000,
-                args.map(<[u8]>::to_vec).into(),
-                ([127, 0, 0, 1], 5000).into(),
-                b"app",
-            );
+            let args = OwnedArgs::from_iter(["get", "k"]);
+            let arguments = LoggedArguments::new(table::lookup(b"get").unwrap(), args.args());
+            log.record(128, 42, 1_700_000_000, arguments, ([127, 0, 0, 1], 5000).into(), b"app");
         }
         log
     }

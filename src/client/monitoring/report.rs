@@ -78,7 +78,7 @@ impl NodeReport {
             client: entry.address.to_string(),
             age_seconds: (now.0 / 1_000).saturating_sub(entry.unix_seconds),
             duration_us: entry.duration_us,
-            command: printable(&slowlog::truncate(&entry.arguments.join(&b' '))),
+            command: printable(&slowlog::truncate(&entry.arguments.render().join(&b' '))),
         });
         let load = NodeLoad {
             uptime_seconds: node.uptime().as_secs(),

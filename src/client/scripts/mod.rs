@@ -160,7 +160,7 @@ async fn call_command(
     }
     has_written.set(has_written.get() || command.flags.contains(Flags::WRITE));
     if !command.flags.contains(Flags::ADMIN) {
-        cx.shared().monitors.report_script_call(cx.node(), cx.db(), arguments.args());
+        cx.shared().monitors.report_script_call(cx.node(), cx.db(), command, arguments.args());
     }
     cx.run_command(command, &arguments).await
 }

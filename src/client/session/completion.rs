@@ -16,8 +16,9 @@ use gyre_storage::{KeyRef, Record};
 use crate::client::context::outcome_error;
 use crate::client::pipeline::{Access, PendingCommand, RetainedRequest};
 use crate::client::render::ReplyShape;
+use crate::client::slowlog::{self, LoggedArguments};
 use crate::client::state::{CommandContext, Session};
-use crate::client::{slowlog, tracking};
+use crate::client::tracking;
 use crate::worker::Tick;
 
 const MISSING_REPLY: CommandError =
@@ -225,8 +226,7 @@ impl Session {
     fn record_completion(&mut self, sequence: u32, command: &CommandSpec, started_us: u64, tick: &Tick<'_>) {
         let duration_us = tick.now.mono.0.saturating_sub(started_us);
         if self.record_metrics(command, duration_us, tick) {
-            let entries = Vec::from_iter(self.arguments.get(sequence));
-            entries.into_iter().for_each(|args| self.add_to_slow_log(args, duration_us, tick));
+            self.arguments.get(sequence).for_each(|args| self.add_to_slow_log(args, duration_us, tick));
         }
         self.arguments.discard_until(|sequence| self.pipeline.is_reply_pending(sequence));
     }
@@ -242,7 +242,7 @@ impl Session {
     ) {
         self.mark_command_started(command, tick);
         if self.record_metrics(command, duration_us, tick) {
-            self.add_to_slow_log(slowlog::shorten_arguments(args.iter()), duration_us, tick);
+            self.add_to_slow_log(LoggedArguments::new(command, args), duration_us, tick);
         }
         if let Reply::Error(text) = reply {
             self.count_failure(command, text);
@@ -265,7 +265,7 @@ impl Session {
     }
 
     #[cold]
-    fn add_to_slow_log(&self, args: Vec<Vec<u8>>, duration_us: u64, tick: &Tick<'_>) {
+    fn add_to_slow_log(&self, args: LoggedArguments, duration_us: u64, tick: &Tick<'_>) {
         let (entries_max, unix_seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
         let (address, name) = (self.entry.address, &self.settings.name);
         self.connections.shared.slowlog.record(entries_max, duration_us, unix_seconds, args, address, name);

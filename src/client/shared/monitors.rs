@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
+use gyre_commands::CommandSpec;
 use gyre_protocol::Args;
 use parking_lot::Mutex;
 
-use crate::client::slowlog;
+use crate::client::slowlog::LoggedArguments;
 use crate::worker::node::{Node, wall_us};
 
 /// If a node receives no poll with a monitor's ID for this long, it frees that monitor's buffer. The timeout
@@ -60,9 +61,9 @@ impl Monitors {
     }
 
     /// Reports a command that a script has called in the database `db`.
-    pub fn report_script_call(&self, node: &Node, db: u8, args: Args<'_>) {
+    pub fn report_script_call(&self, node: &Node, db: u8, command: &CommandSpec, args: Args<'_>) {
         if self.is_active.load(Ordering::Relaxed) {
-            let line = format_line(wall_us(), db, "lua", &slowlog::shorten_arguments(args.iter()));
+            let line = format_line(wall_us(), db, "lua", &LoggedArguments::new(command, args).render());
             self.add_line(&line, node.now().mono);
         }
     }
