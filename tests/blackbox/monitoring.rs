@@ -84,6 +84,10 @@ fn monitor_shows_each_command_from_every_node_once_with_passwords_redacted() {
     assert!(
         matches!(monitor.receive().unwrap(), Reply::Simple(line) if line.ends_with(r#" [0 lua] "echo" "hello""#))
     );
+    cluster.client(1).run("EVAL redis.call('select',3) 0");
+    assert!(next_command(&mut monitor).starts_with("EVAL"));
+    let line = monitor.receive().unwrap();
+    assert!(matches!(&line, Reply::Simple(line) if line.ends_with(r#" [3 lua] "select" "3""#)), "{line:?}");
     // In `CLIENT LIST`, the flag `O` marks a client that is running `MONITOR`.
     let is_monitor_listed = || cluster.client(0).run("CLIENT LIST").text().contains("flags=O");
     assert!(is_monitor_listed());

@@ -159,10 +159,12 @@ async fn call_command(
         return Reply::error(MAX_DATA_EXCEEDED);
     }
     has_written.set(has_written.get() || command.flags.contains(Flags::WRITE));
+    let reply = cx.run_command(command, &arguments).await;
+    // As in Redis, a `SELECT` is reported with the database that it has selected.
     if !command.flags.contains(Flags::ADMIN) {
         cx.shared().monitors.report_script_call(cx.node(), cx.db(), command, arguments.args());
     }
-    cx.run_command(command, &arguments).await
+    reply
 }
 
 /// The current function libraries. A library is loaded again only if its source has changed.
