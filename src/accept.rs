@@ -198,8 +198,9 @@ fn hand_off_to_worker(
 /// Delays accepting clients until the node is ready, or a deadline passes.
 ///
 /// A restarted node needs a few milliseconds to connect to its peers, check its clock against theirs and load
-/// the ACL users. Clients that connect meanwhile wait in the listen backlog instead of receiving errors. If
-/// too few peers are up, the deadline ensures that clients still get an error promptly.
+/// the ACL users and the cluster-wide settings. Clients that connect meanwhile wait in the listen backlog
+/// instead of receiving errors. If too few peers are up, the deadline ensures that clients still get an error
+/// promptly.
 fn wait_until_ready(node: &Node) {
     // The maximum wait for a quorum of nodes to become reachable.
     const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);

@@ -16,7 +16,7 @@ pub enum HealthState {
     /// The cluster has not bootstrapped yet.
     Bootstrapping,
     /// The node has started, but has not yet compared its clock with its peers' clocks, or has not yet loaded
-    /// the ACL users.
+    /// the ACL users and the cluster-wide settings.
     Starting,
     /// Some slots lack a majority of replicas that respond and accept writes, or this node has left.
     Unavailable,
@@ -55,6 +55,8 @@ struct HealthInputs {
     is_clock_trusted: bool,
     /// Whether the node has not loaded the ACL users yet.
     is_loading_users: bool,
+    /// Whether the node may not know the current cluster-wide settings yet.
+    is_fetching_topology: bool,
     /// Whether the node has been decommissioned or removed, and is about to shut down.
     has_left: bool,
     coverage: Coverage,
@@ -84,6 +86,7 @@ pub fn check(node: &Node) -> Health {
             .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
         is_clock_trusted: node.clock.is_trusted(),
         is_loading_users: !node.are_users_loaded.load(Ordering::Relaxed),
+        is_fetching_topology: !node.has_fetched_topology.load(Ordering::Acquire),
         has_left: node.has_left(node.id),
         coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id)),
         ..HealthInputs::default()
@@ -132,6 +135,8 @@ fn evaluate(inputs: HealthInputs) -> Health {
         (HealthState::Starting, "this node is still comparing its clock with its peers' clocks".into())
     } else if inputs.is_loading_users {
         (HealthState::Starting, "this node is loading the ACL users from the other nodes".into())
+    } else if inputs.is_fetching_topology {
+        (HealthState::Starting, "this node is fetching the cluster-wide settings from the other nodes".into())
     } else {
         (HealthState::Ok, format!("all slots have a quorum{affected_nodes}"))
     };

@@ -9,10 +9,13 @@
 //! that coordinated the write keeps counting acknowledgments in a table, its *ledger*. To *refresh* a receipt
 //! is to fetch the current count from that ledger.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{Either, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::LedgerId;
@@ -31,6 +34,9 @@ use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The delay before the next attempt if the primary does not respond.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The bounds of the exponential backoff with which a starting node asks a peer for its topology.
+const TOPOLOGY_RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+const TOPOLOGY_RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The name of the RPC that adds a client to a key's wait queue. It is unrelated to the `WAIT` command.
 /// The reply is one byte if the client was woken, and empty if the wait has timed out.
 pub const WAIT_IN_QUEUE: &[u8] = b"wait";
@@ -48,6 +54,8 @@ pub const HAS_COPY_PREFIX: &[u8] = b"+";
 pub const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 /// The name of the RPC that makes a node merge a topology. The arguments are the topology and the sender's ID.
 pub const MERGE_TOPOLOGY: &[u8] = b"merge-topology";
+/// The name of the RPC that fetches a node's topology. The reply is empty if the node has none yet.
+pub const GET_TOPOLOGY: &[u8] = b"get-topology";
 /// The name of the RPC that asks whether a node is still waiting for a transaction. An empty reply means no.
 pub const IS_AWAITED: &[u8] = b"is-awaited";
 /// The name of the RPC that makes a key's primary publish a pending `expired` event. The arguments are the
@@ -147,6 +155,42 @@ pub async fn send_topology_to_all_peers(worker: &Rc<Worker>) {
     let Some(topology) = (**node.topology.load()).as_ref().map(Topology::encode) else { return };
     call_all_peers(worker, &[MERGE_TOPOLOGY, &topology, node.id.0.cast_signed().to_string().as_bytes()])
         .await;
+}
+
+/// Merges the topologies of a quorum of every slot's replicas into this node's, and then sets
+/// [`Node::has_fetched_topology`]. Retries for as long as too few nodes reply.
+///
+/// A node calls this at startup to learn the cluster-wide settings that changed while it was down. Gossip
+/// would deliver them too late: a connection keeps the consistency levels with which it was accepted.
+pub async fn fetch_topology(worker: Rc<Worker>) {
+    let (worker, node) = (&worker, worker.node());
+    // Each peer is asked independently, so that a frozen peer does not delay the requests to the others.
+    let fetch_from = async |peer| {
+        let mut delay = TOPOLOGY_RETRY_DELAY_MIN;
+        loop {
+            match call(worker, peer, &[GET_TOPOLOGY], []).await {
+                Some(topology) if !topology.is_empty() => return (peer, topology),
+                _ => tokio::time::sleep(delay).await,
+            }
+            delay = TOPOLOGY_RETRY_DELAY_MAX.min(2 * delay);
+        }
+    };
+    let (mut asked, mut merged) = (BTreeSet::new(), BTreeSet::from([node.id]));
+    let mut replies = FuturesUnordered::new();
+    while !node.is_bootstrapped()
+        || !node.ring().coverage(|id| merged.contains(&id)).has_majority_everywhere()
+    {
+        // Bootstrap or a merge may have added members.
+        replies.extend(peers(node).into_iter().filter(|peer| asked.insert(*peer)).map(&fetch_from));
+        tokio::select! {
+            Some((peer, topology)) = replies.next() => {
+                node.merge_topology(peer, &topology);
+                merged.insert(peer);
+            }
+            () = tokio::time::sleep(TOPOLOGY_RETRY_DELAY_MIN) => {}
+        }
+    }
+    node.has_fetched_topology.store(true, Ordering::Release);
 }
 
 /// Whether `node` confirms that it is still waiting for the transaction `id`, which it has forwarded.

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl_refresh::refresh;
 use crate::client::rpc::{
-    CANCEL_WAIT, GET_USERS, HAS_COPY_PREFIX, IS_AWAITED, MERGE_TOPOLOGY, NOTIFY_IF_EXPIRED, REFRESH_RECEIPTS,
-    REFRESH_USERS, WAIT_IN_QUEUE, wait_locally,
+    CANCEL_WAIT, GET_TOPOLOGY, GET_USERS, HAS_COPY_PREFIX, IS_AWAITED, MERGE_TOPOLOGY, NOTIFY_IF_EXPIRED,
+    REFRESH_RECEIPTS, REFRESH_USERS, WAIT_IN_QUEUE, wait_locally,
 };
 use crate::client::scripts::ScriptRequest;
 use crate::client::state::Connections;
@@ -67,6 +67,7 @@ async fn serve(worker: &Rc<Worker>, connections: &Rc<Connections>, args: Args<'_
         REFRESH_USERS => _ = refresh(worker, &shared.users).await,
         // Reply with one byte if this node still awaits the forwarded request, or else with none.
         IS_AWAITED => reply.extend(shared.awaited_transactions.contains(number(1)?).then_some(1)),
+        GET_TOPOLOGY => reply = (**node.topology.load()).as_ref()?.encode(),
         MERGE_TOPOLOGY => node.merge_topology(NodeId(number(2)?), args.arg(1)),
         REFRESH_RECEIPTS => {
             let (receipts, _) = Acknowledgments::decode(args.arg(1)).ok()?;

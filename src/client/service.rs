@@ -26,7 +26,7 @@ use crate::client::databases::is_client_db;
 use crate::client::registry::{AcceptedConnection, UnblockReason};
 use crate::client::settings::{ClientTracking, SessionSettings};
 use crate::client::state::{Connection, Connections, Session};
-use crate::client::{acl_refresh, channels, http, notifications, tracking};
+use crate::client::{acl_refresh, channels, http, notifications, rpc, tracking};
 use crate::config::Config;
 use crate::net::{DetachedStream, StreamReader};
 use crate::worker::clients::{ClientPermit, Clients, MetricsRenderer, RequestOrigin};
@@ -134,6 +134,7 @@ impl Clients for Connections {
                 Rc::clone(&self.expiry_poll_wakeup),
             ));
             spawn_local(acl_refresh::run(Rc::clone(worker), Arc::clone(&self.shared)));
+            spawn_local(rpc::fetch_topology(Rc::clone(worker)));
         }
     }
 

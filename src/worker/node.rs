@@ -83,6 +83,9 @@ pub struct Node {
     pub client_count: AtomicUsize,
     /// Whether the ACL users have been loaded since startup.
     pub are_users_loaded: AtomicBool,
+    /// Whether the node has merged the topologies of a quorum since it started, and therefore knows the current
+    /// cluster-wide settings.
+    pub has_fetched_topology: AtomicBool,
     /// Whether the ACL denies anything to a client without credentials. True until the ACL users have been
     /// loaded.
     pub restricts_anonymous_clients: AtomicBool,
@@ -189,6 +192,7 @@ impl Node {
             peers: PeerTable::new(id, mailboxes.len()),
             client_count: AtomicUsize::new(0),
             are_users_loaded: AtomicBool::new(false),
+            has_fetched_topology: AtomicBool::new(false),
             restricts_anonymous_clients: AtomicBool::new(true),
             tracking_clients: Arc::default(),
             locks: NodeKeyLocks::default(),

@@ -372,6 +372,18 @@ fn gyre_dev_with_tls_prints_working_connection_flags() {
 }
 
 #[test]
+fn the_first_client_of_a_restarted_node_gets_the_settings_that_changed_while_it_was_down() {
+    let mut cluster = Cluster::start(3);
+    for mode in ["STRICT", "SLOPPY"].repeat(3) {
+        cluster.nodes[2].kill();
+        assert_eq!(cluster.client(0).run(&format!("CONFIG SET quorum-mode {mode}")), Reply::ok());
+        cluster.nodes[2].restart();
+        let levels = cluster.nodes[2].client_when_listening().run("CONSISTENCY");
+        assert_eq!(levels.array().pop().unwrap().text(), mode);
+    }
+}
+
+#[test]
 fn a_cluster_wide_setting_reaches_every_node_and_survives_restarts() {
     let mut cluster = Cluster::start_with(3, &["--quorum-mode", "sloppy"]);
     let get =

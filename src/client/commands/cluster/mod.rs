@@ -23,7 +23,10 @@ use crate::client::context::SyncCommandContext;
 
 /// `CLUSTER INFO`.
 pub fn info(cx: &SyncCommandContext<'_>) -> Reply {
-    render::info(&view(cx), cx.node.clock.is_trusted() && cx.node.are_users_loaded.load(Ordering::Relaxed))
+    let has_started = cx.node.clock.is_trusted()
+        && cx.node.are_users_loaded.load(Ordering::Relaxed)
+        && cx.node.has_fetched_topology.load(Ordering::Acquire);
+    render::info(&view(cx), has_started)
 }
 
 /// `CLUSTER NODES`.
