@@ -12,6 +12,7 @@ use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::runner::SeedFailure;
+use crate::trace::Trace;
 use crate::world::World;
 
 /// The time of the first crash.
@@ -45,8 +46,8 @@ pub struct CrashReport {
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation.
-pub fn run_crash_scenario(seed: u64, nodes: usize) -> Result<CrashReport, SeedFailure> {
-    let mut world = World::new(RunPlan::for_crash(seed, nodes));
+pub fn run_crash_scenario(seed: u64, nodes: usize, trace: Option<Trace>) -> Result<CrashReport, SeedFailure> {
+    let mut world = World::new(RunPlan { trace, ..RunPlan::for_crash(seed, nodes) });
     world.env.queue.after(FIRST_CRASH_AT, Event::Fault(FaultEvent::CrashTwo));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let mut report = CrashReport { run, crashes: world.double_crashes, ..CrashReport::default() };

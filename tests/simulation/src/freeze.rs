@@ -12,6 +12,7 @@ use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::runner::SeedFailure;
+use crate::trace::Trace;
 use crate::world::World;
 
 /// When the first freeze begins.
@@ -70,8 +71,12 @@ pub struct FreezeReport {
 /// [`SeedFailure`] if a checker finds a violation, such as an increment that was applied twice, or
 /// one that was acknowledged but lost. The run also fails if an operation takes 1.5 s or longer, or fails at
 /// any time other than the start or the end of a freeze.
-pub fn run_freeze_scenario(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
-    let mut world = World::new(RunPlan::for_freeze(seed, nodes));
+pub fn run_freeze_scenario(
+    seed: u64,
+    nodes: usize,
+    trace: Option<Trace>,
+) -> Result<FreezeReport, SeedFailure> {
+    let mut world = World::new(RunPlan { trace, ..RunPlan::for_freeze(seed, nodes) });
     world.env.queue.after(FIRST_FREEZE_AT, crate::event::Event::Fault(FaultEvent::Freeze));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let mut report = FreezeReport { run, freezes: world.freezes.len() as u64, ..FreezeReport::default() };

@@ -12,6 +12,7 @@ use crate::plan::RunPlan;
 use crate::queue::{MINUTE, MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::runner::SeedFailure;
+use crate::trace::Trace;
 use crate::world::World;
 
 /// When the operator requests that the new nodes join.
@@ -46,8 +47,12 @@ pub struct ScaleOutReport {
 /// # Errors
 ///
 /// [`SeedFailure`] if a checker finds a violation, or the ring transition does not complete in time.
-pub fn run_scale_out_scenario(seed: u64, nodes: usize) -> Result<ScaleOutReport, SeedFailure> {
-    let mut world = World::new(RunPlan::for_grow(seed, nodes));
+pub fn run_scale_out_scenario(
+    seed: u64,
+    nodes: usize,
+    trace: Option<Trace>,
+) -> Result<ScaleOutReport, SeedFailure> {
+    let mut world = World::new(RunPlan { trace, ..RunPlan::for_grow(seed, nodes) });
     let owners = world.plan.initial_owner_count;
     let failure = |message| SeedFailure { seed, message };
     world.run_until(JOIN_AT).map_err(failure)?;

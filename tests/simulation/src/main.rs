@@ -64,7 +64,7 @@ fn main() -> ExitCode {
     let total = Mutex::new(SimulationReport::default());
     let run = |seed| {
         let report = match scenario {
-            Some(scenario) => run_scenario(scenario, seed, options.nodes)?,
+            Some(scenario) => run_scenario(scenario, seed, options)?,
             None => run_seed(seed, options)?,
         };
         let mut total = total.lock().expect("adding reports does not panic");
@@ -98,21 +98,19 @@ fn main() -> ExitCode {
 fn run_scenario(
     scenario: Scenario,
     seed: u64,
-    nodes: Option<usize>,
+    SimulationOptions { nodes, trace, .. }: SimulationOptions,
 ) -> Result<SimulationReport, SeedFailure> {
-    let (text, run) =
-        match scenario {
-            Scenario::Split => run_partition_scenario(seed, nodes.unwrap_or(50))
-                .map(|report| (report.to_string(), report.run)),
-            Scenario::Freeze => {
-                run_freeze_scenario(seed, nodes.unwrap_or(3)).map(|report| (report.to_string(), report.run))
-            }
-            Scenario::Crash => {
-                run_crash_scenario(seed, nodes.unwrap_or(5)).map(|report| (report.to_string(), report.run))
-            }
-            Scenario::Grow => run_scale_out_scenario(seed, nodes.unwrap_or(60))
-                .map(|report| (report.to_string(), report.run)),
-        }?;
+    let (text, run) = match scenario {
+        Scenario::Split => run_partition_scenario(seed, nodes.unwrap_or(50), trace)
+            .map(|report| (report.to_string(), report.run)),
+        Scenario::Freeze => run_freeze_scenario(seed, nodes.unwrap_or(3), trace)
+            .map(|report| (report.to_string(), report.run)),
+        Scenario::Crash => {
+            run_crash_scenario(seed, nodes.unwrap_or(5), trace).map(|report| (report.to_string(), report.run))
+        }
+        Scenario::Grow => run_scale_out_scenario(seed, nodes.unwrap_or(60), trace)
+            .map(|report| (report.to_string(), report.run)),
+    }?;
     println!("seed {seed}: {text}");
     Ok(run)
 }
@@ -158,6 +156,9 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
             .transpose()?
             .map(|period_seconds| Trace { period_seconds, print_line: |line| println!("{line}") }),
     };
+    if let Some(scenario) = scenario.filter(|_| options.hours.is_some() || options.bug.is_some()) {
+        return Err(format!("{} supports neither --hours nor --bug", scenario.flag()));
+    }
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),
         threads: parse_option(&values, "--threads")?.unwrap_or(cpu_count),

@@ -13,6 +13,7 @@ use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::runner::SeedFailure;
+use crate::trace::Trace;
 use crate::world::World;
 
 /// When the partition starts.
@@ -63,8 +64,12 @@ pub struct PartitionReport {
 ///
 /// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after all
 /// hints have been delivered, or if an operation fails after the first 30 seconds of the partition.
-pub fn run_partition_scenario(seed: u64, nodes: usize) -> Result<PartitionReport, SeedFailure> {
-    let mut world = World::new(RunPlan::for_split(seed, nodes));
+pub fn run_partition_scenario(
+    seed: u64,
+    nodes: usize,
+    trace: Option<Trace>,
+) -> Result<PartitionReport, SeedFailure> {
+    let mut world = World::new(RunPlan { trace, ..RunPlan::for_split(seed, nodes) });
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let half_of = |operation: &Operation| usize::from(operation.node >= nodes / 2);
     let partition_period = PARTITION_START..PARTITION_START + PARTITION_DURATION;

@@ -125,8 +125,8 @@ fn transactions_are_atomic_under_any_fault() {
 #[test]
 #[ignore = "long: make nightly"]
 fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition() {
-    let report =
-        run_scale_out_scenario(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
+    let report = run_scale_out_scenario(0, 60, None)
+        .unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
     println!("{report}");
     assert!(report.node_counts == (50, 10) && report.run.done > 10_000, "{report}");
     // `paxos_messages` is the mean number of Paxos messages per node. A ring transition has two steps, and to
@@ -145,7 +145,7 @@ fn simulations_of_a_cluster_of_100_nodes_pass() {
 #[test]
 fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_less_than_one_and_a_half_seconds() {
     for (seed, nodes) in (0..12).zip([3, 3, 5, 4].into_iter().cycle()) {
-        let report = run_freeze_scenario(seed, nodes)
+        let report = run_freeze_scenario(seed, nodes, None)
             .unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{nodes} nodes, seed {seed}: {report}");
         assert!(
@@ -160,7 +160,7 @@ fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_less_than_one_and_a
 fn reads_see_acknowledged_writes_while_nodes_crash_two_at_a_time() {
     let (mut stale_reads, mut reads) = (0, 0);
     for seed in 0..4 {
-        let report = run_crash_scenario(seed, 5)
+        let report = run_crash_scenario(seed, 5, None)
             .unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{report}");
         assert!(report.crashes >= 5, "{report}");
@@ -172,7 +172,7 @@ fn reads_see_acknowledged_writes_while_nodes_crash_two_at_a_time() {
 #[test]
 fn both_sides_of_a_partition_serve_requests_and_converge_after_it_heals() {
     for seed in 0..3 {
-        let report = run_partition_scenario(seed, 50)
+        let report = run_partition_scenario(seed, 50, None)
             .unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{report}");
         assert!(
