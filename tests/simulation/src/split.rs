@@ -37,7 +37,7 @@ pub struct PartitionHalfStats {
 }
 
 /// The result of the scenario.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PartitionReport {
     /// The report of the whole run.
     pub run: SimulationReport,
@@ -171,5 +171,23 @@ impl fmt::Display for PartitionReport {
             self.sibling_keys_and_writes.0
         )?;
         write!(f, "{}", self.run)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_failure_or_a_diverged_replica_fails_the_run() {
+        let passing = PartitionReport {
+            halves: [PartitionHalfStats { failed_initially: 1, ..PartitionHalfStats::default() }; 2],
+            ..PartitionReport::default()
+        };
+        assert!(passing.check().is_ok());
+        let (mut failed_late, mut diverged) = (passing.clone(), passing);
+        failed_late.halves[1].failed_later = 1;
+        diverged.run.convergence_after_healing.diverged = 1;
+        assert!(failed_late.check().is_err() && diverged.check().is_err());
     }
 }
