@@ -1,6 +1,7 @@
 //! The `--crash` scenario: repeatedly kills two processes, and restarts them about a second later. There are
-//! no other faults. The scenario counts the reads that miss an acknowledged write. There should be none, even
-//! though the restarted nodes have missed some writes.
+//! no other faults. The scenario counts the reads that miss an acknowledged write. Such reads should be very
+//! rare, even though the restarted nodes have missed some writes. They cannot be ruled out: while two of a key's
+//! three replicas are down, sloppy quorums need not overlap.
 
 use std::collections::BTreeMap;
 use std::fmt;

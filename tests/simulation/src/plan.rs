@@ -392,7 +392,7 @@ impl RunPlan {
     }
 
     /// The plan of [`crate::crash`], with strings and counters. It has no packet loss and no slow commits, so
-    /// each write reaches its third replica before the two nodes that acknowledged it can be killed.
+    /// a write nearly always reaches its third replica before the two nodes that acknowledged it are killed.
     pub(crate) fn for_crash(seed: u64, node_count: usize) -> RunPlan {
         let kinds = [KeyKind::Register, KeyKind::Register, KeyKind::Register, KeyKind::Counter, KeyKind::Log];
         let plan = RunPlan::fault_free(seed, node_count, &kinds, CRASH_KEYS);
