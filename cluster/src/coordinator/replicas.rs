@@ -90,6 +90,11 @@ impl Replicas {
         self.owners.get(index).copied().unwrap_or(NO_NODE)
     }
 
+    /// Whether `other` has the same owners in the same rings, whichever of them are alive.
+    pub(crate) fn has_same_owners(&self, other: &Replicas) -> bool {
+        (self.owners, self.quorum_masks) == (other.owners, other.quorum_masks)
+    }
+
     /// The position at which `node` is the contact.
     pub(crate) fn index_of(&self, node: NodeId) -> Option<usize> {
         self.contacts.iter().take(self.len()).position(|&contact| contact == node)

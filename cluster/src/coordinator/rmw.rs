@@ -537,7 +537,7 @@ impl RmwOp {
             // The forwarder has stopped waiting, and may have sent the RMW to another replica.
             return self.fail_as_unavailable();
         }
-        self.start_quorum_read(cx)
+        self.replace_lost_acceptors(cx).map_or_else(Action::fail, |()| self.start_quorum_read(cx))
     }
 
     /// Records that other replicas may have the proposed row although this node does not.

@@ -30,6 +30,7 @@ use crate::coordinator::operation::{Response, ResponseBody};
 use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
 use crate::message::{CasMode, Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
+use crate::outcome::Failure;
 use crate::ring::bit;
 use crate::rmw::{NewBody, NewRow, RmwReply};
 
@@ -241,6 +242,11 @@ impl CasRound {
         }
     }
 
+    /// Whether the row could be sent to enough acceptors for a majority.
+    fn was_sent_to_majority(&self) -> bool {
+        self.acceptance_quorum.is_met_with(self.primary_bit | self.asked_mask)
+    }
+
     fn prepared_mask(&self) -> u8 {
         self.prepared_acceptors.iter().fold(0, |mask, (index, _)| mask | bit(*index))
     }
@@ -314,5 +320,34 @@ impl CasRound {
             }
             () => CasProgress::Rejected,
         }
+    }
+}
+
+impl RmwOp {
+    /// Prepares the retry of a rejected CAS. If its row could not be sent to a majority, because replicas have
+    /// failed since the operation started, chooses the acceptors again. A replica that was down at the start
+    /// may have returned, and without it every retry would be rejected until the operation timed out.
+    ///
+    /// # Errors
+    /// Too few replicas are alive for a CAS, or the ring has changed. The RMW has had no effect.
+    pub(super) fn replace_lost_acceptors(&mut self, cx: &Context<'_>) -> Result<(), Failure> {
+        if self.cas.as_ref().is_none_or(CasRound::was_sent_to_majority) {
+            return Ok(());
+        }
+        let (replicas, quorum) = cx.env.rmw_replicas(cx.key, &self.rmw.as_rmw(), self.levels);
+        if let Some(failure) = cx.env.admission_error(&replicas, quorum) {
+            return Err(failure);
+        }
+        let acceptors = if self.is_abstaining {
+            Acceptors::excluding_primary(&replicas, cx.env.config.node)
+        } else {
+            Acceptors::of(&replicas, cx.env.config.node, self.levels)
+        };
+        if acceptors.is_none() || !replicas.has_same_owners(&self.replicas) {
+            let needed = replicas.quorum(Consistency::Quorum).needed();
+            return Err(Failure::Unavailable { needed, alive: replicas.live_owners().count_ones() as usize });
+        }
+        (self.replicas, self.acceptors) = (replicas, acceptors);
+        Ok(())
     }
 }

@@ -7,8 +7,8 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 
 use super::rmw::SET_NX;
 use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, unavailable, value, version};
-use crate::coordinator::BUSY_TIME_MAX;
 use crate::coordinator::peers::IDLE_CHECK_INTERVAL;
+use crate::coordinator::{BUSY_TIME_MAX, Tag};
 use crate::message::{Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
@@ -324,6 +324,38 @@ fn an_rmw_that_gets_its_lock_after_the_stall_timeout_does_not_wait_for_the_stall
     harness.deliver_granted_locks();
     harness.run_for(2 * CHECK_DELAY_MAX);
     assert!(!harness.is_pending(tags[1]));
+}
+
+/// Starts an RMW while node 3 is down, and lets node 2 fail before the RMW can send it a row.
+fn lose_the_only_acceptor() -> (Harness, Tag) {
+    let mut harness = Harness { delays_votes: true, ..Harness::new() };
+    harness.disconnect(3);
+    let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    harness.disconnect(2);
+    harness.delays_votes = false;
+    (harness, tag)
+}
+
+#[test]
+fn an_rmw_whose_only_acceptor_has_failed_retries_with_a_replica_that_has_returned() {
+    let (mut harness, tag) = lose_the_only_acceptor();
+    harness.core.peer_up(&mut harness.shell, NodeId(3));
+    for _ in 0..5 {
+        harness.commit_votes();
+        harness.deliver_granted_locks();
+        while !harness.pending_requests(3).is_empty() {
+            harness.reply_as_replica(3, &Record::ABSENT);
+        }
+        harness.commit_batch();
+    }
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
+}
+
+#[test]
+fn an_rmw_whose_only_acceptor_has_failed_ends_at_once_if_no_replica_has_returned() {
+    let (mut harness, tag) = lose_the_only_acceptor();
+    harness.commit_votes();
+    assert_eq!(harness.outcome(tag), unavailable(2, 1));
 }
 
 /// The link may seem stalled only because a ping was dropped, and this node did not repeat the ping during
