@@ -71,9 +71,8 @@ pub(crate) struct Env {
     pub(crate) rings: Rings,
     /// The number of times that a node marked a peer as down.
     pub(crate) peers_marked_down: u64,
-    /// The number of times that a worker marked a peer as unresponsive because the link to that peer had
-    /// stalled.
-    pub(crate) link_stalls: u64,
+    /// The times at which a worker marked a peer as unresponsive, because the link to that peer had stalled.
+    pub(crate) link_stalls: Vec<Micros>,
     /// The number of times that a disk became full.
     pub(crate) disks_filled: u64,
     /// Whether a majority of the wall clocks stays within the allowed clock skew throughout the run.
@@ -142,7 +141,7 @@ impl Env {
             rings: topology.plan.rings(),
             topology,
             peers_marked_down: 0,
-            link_stalls: 0,
+            link_stalls: Vec::new(),
             disks_filled: 0,
             are_most_clocks_correct: plan.are_most_clocks_correct(),
             undetected_clock_errors: 0,

@@ -350,7 +350,8 @@ impl Node {
         let stalls_before = core.statistics().times_marked_unresponsive;
         let result = call(core, &mut shell, now);
         env.receipts.refresh(node_id(self.index), worker, core);
-        env.link_stalls += core.statistics().times_marked_unresponsive - stalls_before;
+        let new_stalls = stalls_before..core.statistics().times_marked_unresponsive;
+        env.link_stalls.extend(new_stalls.map(|_| env.queue.now()));
         let tick_at = if env.has_idle_ticks { Some(core.next_tick()) } else { core.next_deadline() };
         if let Some(deadline) = tick_at
             && wakeup_at.is_none_or(|scheduled_at| scheduled_at > deadline.0)

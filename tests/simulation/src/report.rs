@@ -134,7 +134,7 @@ impl SimulationReport {
         self.commits = env.commits;
         self.undetected_clock_errors = env.undetected_clock_errors;
         self.peers_marked_down = env.peers_marked_down;
-        self.link_stalls = env.link_stalls;
+        self.link_stalls = env.link_stalls.len() as u64;
         self.disks_filled = env.disks_filled;
         self.hints_replayed = env.hints_replayed;
         self.rows_swept = env.rows_swept;

@@ -10,7 +10,7 @@ use gyre_storage::Version;
 use crate::checkers::{Verdict, ensure};
 use crate::history::{Action, KeyKind, Operation, OperationStatus};
 use crate::plan::RunPlan;
-use crate::queue::{Micros, SECOND};
+use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::runner::SeedFailure;
 use crate::trace::Trace;
@@ -22,6 +22,8 @@ pub(crate) const PARTITION_START: Micros = 20 * SECOND;
 pub(crate) const PARTITION_DURATION: Micros = 120 * SECOND;
 /// How long the two halves may take to detect the partition. Operations may fail until then.
 const DETECTION_TIME_MAX: Micros = 30 * SECOND;
+/// How long a peer can be unresponsive before the stall timeout ends the doubt about its liveness.
+const STALL_DOUBT_TIME: Micros = 800 * MS;
 
 /// Counts of the operations in one half of the cluster during the partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +34,10 @@ pub struct PartitionHalfStats {
     pub done: u64,
     /// Failed operations that started in the first 30 seconds of the partition.
     pub failed_initially: u64,
-    /// Failed operations that started later.
+    /// Later operations that were rejected while packet loss made a peer unresponsive. If a second replica is
+    /// in the other half, a read-modify-write does not rely on fallbacks until that peer has timed out.
+    pub rejected_during_stall: u64,
+    /// All other failed operations.
     pub failed_later: u64,
 }
 
@@ -82,7 +87,7 @@ pub fn run_partition_scenario(
     let mut sibling_writes: BTreeMap<usize, [u64; 2]> = BTreeMap::new();
     for operation in operations_during_partition {
         let half = half_of(operation);
-        halves[half].count_operation(operation);
+        halves[half].count_operation(operation, &world.env.link_stalls);
         let is_done = operation.status == OperationStatus::Done;
         match (world.plan.keys[operation.key].kind, operation.action) {
             (KeyKind::Register, Action::Set { .. } | Action::Delete) if is_done => {
@@ -134,12 +139,16 @@ impl PartitionReport {
 }
 
 impl PartitionHalfStats {
-    fn count_operation(&mut self, operation: &Operation) {
+    /// Counts `operation`. `stalls` are the times at which peers were marked as unresponsive.
+    fn count_operation(&mut self, operation: &Operation, stalls: &[Micros]) {
         self.requested += 1;
         let started_at = operation.started_at.unwrap_or_default();
+        let is_during =
+            |&at: &Micros| operation.ended_at.is_some_and(|end| (at..at + STALL_DOUBT_TIME).contains(&end));
         match operation.status {
             OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
             _ if started_at < PARTITION_START + DETECTION_TIME_MAX => self.failed_initially += 1,
+            OperationStatus::Unavailable if stalls.iter().any(is_during) => self.rejected_during_stall += 1,
             _ => self.failed_later += 1,
         }
     }
@@ -150,11 +159,13 @@ impl fmt::Display for PartitionReport {
         for (name, half) in ["first half", "second half"].iter().zip(self.halves) {
             writeln!(
                 f,
-                "{name}: {} operations, {} completed, {} failed in the first {} s, {} failed later",
+                "{name}: {} operations, {} completed, {} failed in the first {} s, {} were rejected during a stall, \
+                 {} failed later",
                 half.requested,
                 half.done,
                 half.failed_initially,
                 DETECTION_TIME_MAX / SECOND,
+                half.rejected_during_stall,
                 half.failed_later
             )?;
         }

@@ -179,7 +179,7 @@ impl World {
             self.report.events += 1;
             self.check_livelock()?;
             self.dispatch(event);
-            if self.env.link_stalls > 0 {
+            if !self.env.link_stalls.is_empty() {
                 self.checkers.record_unresponsive_peer();
             }
             self.deliver_outcomes();

@@ -2,7 +2,7 @@
 //! `docs/simulation.md`). Also the end-of-run checks of acknowledged writes and counter values (invariants 1
 //! and 7).
 
-use gyre_storage::{Body, Cell, ElementId, KeyRef, Record, UnixMillis};
+use gyre_storage::{Body, Cell, ElementId, KeyRef, Record, UnixMillis, Version};
 
 use super::chunks::has_obsolete_value;
 use super::quorum::counter_value;
@@ -55,16 +55,27 @@ impl Checkers {
         Ok(())
     }
 
-    /// Counts the keys whose replicas agree, and the keys whose replicas differ.
+    /// Counts the keys whose replicas agree, and the keys whose replicas differ. The expiry sweeper runs at a
+    /// different time on each replica, so an expired value and its swept tombstone count as equal.
     pub(crate) fn count_converged_keys(&self, keys: &[Key], nodes: &[Node], env: &Env) -> ConvergenceCounts {
         let mut counts = ConvergenceCounts::default();
         for (index, key) in keys.iter().enumerate() {
             match self.check_replicas_equal(index, key, nodes, env) {
                 Ok(()) => counts.converged += 1,
+                Err(_) if self.differs_only_by_sweeping(index, key, nodes) => counts.converged += 1,
                 Err(_) => counts.diverged += 1,
             }
         }
         counts
+    }
+
+    /// Whether all replicas of `key` have the same expiring row, and some of them have swept it.
+    fn differs_only_by_sweeping(&self, index: usize, key: &Key, nodes: &[Node]) -> bool {
+        let replicas = self.key(index).replicas.iter();
+        let records = Vec::from_iter(replicas.map(|&node| nodes[node].stored_record(key.key_ref())));
+        let digest = |record: &Record| record.state_digest(Version::ZERO);
+        records.iter().all(|record| record.is_register_only() && digest(record) == digest(&records[0]))
+            && records.iter().any(|record| record.register().is_some_and(|register| register.is_swept()))
     }
 
     /// Checks that all replicas of `key` hold equivalent records.
