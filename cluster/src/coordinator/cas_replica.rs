@@ -24,6 +24,8 @@ use crate::time::Now;
 const READ_ROUND: u8 = 1;
 /// The round of the local write.
 const STORE_ROUND: u8 = 2;
+/// How many committed rows a worker remembers in order to recognize duplicate decisions.
+const COMMITTED_PREPARES_MAX: usize = 256;
 
 impl Coordinator {
     /// Handles a CAS request that `primary` sent over `link`. If the local record matches `condition`, stores
@@ -123,6 +125,10 @@ impl Coordinator {
         });
         match phase {
             Some(Phase::Prepared) => {
+                if is_commit {
+                    self.env.committed_prepares.truncate(COMMITTED_PREPARES_MAX - 1);
+                    self.env.committed_prepares.push_front(prepared_id);
+                }
                 let decision = Response {
                     from: primary,
                     round: 0,
@@ -133,6 +139,8 @@ impl Coordinator {
             // This decision is a duplicate. The reply to the original decision is sent once the row is
             // stored.
             Some(Phase::Storing) => {}
+            // So is this one. A conflict could overtake the original reply, and make the outcome unknown.
+            None if self.env.committed_prepares.contains(&prepared_id) => {}
             // The row can no longer be committed: this node has dropped it, for example after a timeout, and
             // may have accepted another row since. As after any other conflict, the primary does not count
             // this node toward the majority, and sends it the row as an ordinary write.

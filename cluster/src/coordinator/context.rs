@@ -1,5 +1,6 @@
 //! The coordinator state that operations can access: configuration, peers, clock, timers and statistics.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::clock::HybridClock;
 use crate::gossip::StoreHealth;
 use crate::latency::LatencyEstimator;
 use crate::level::{Level, Quorum};
-use crate::message::Message;
+use crate::message::{Message, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::ring::{Ring, bit};
@@ -131,6 +132,8 @@ pub(crate) struct CoordinatorState {
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
     /// Scratch space for encoding a [vote](super::cas_vote).
     pub(crate) vote_buffer: Vec<u8>,
+    /// The IDs of the latest [prepared rows](super::cas_replica) that their primaries have committed.
+    pub(crate) committed_prepares: VecDeque<RequestId>,
 }
 
 /// The minimum delay before a slow read is *hedged*, that is, sent to one more replica. Even a prompt reply
@@ -164,6 +167,7 @@ impl CoordinatorState {
             large_fetches: Vec::new(),
             group_outcomes: Vec::new(),
             vote_buffer: Vec::new(),
+            committed_prepares: VecDeque::new(),
         };
         env.update_live();
         env

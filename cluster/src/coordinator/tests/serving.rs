@@ -205,10 +205,10 @@ fn the_row_of_a_two_phase_cas_is_stored_only_after_the_decision_to_commit() {
         harness.commit_batch();
         assert_eq!(harness.responses()[1..].first(), is_commit.then_some(&APPLIED));
         assert!(harness.shell.locks.is_empty());
-        // Another decision arrives when the row is no longer prepared. The replica reports a conflict, so
-        // that the primary sends the row again.
+        // Another decision arrives when the row is no longer prepared. If the replica has dropped the row, it
+        // reports a conflict, so that the primary sends the row again.
         receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit: true });
-        assert_eq!(harness.responses().last(), Some(&CONFLICT));
+        assert_eq!(harness.responses()[1..], [if is_commit { APPLIED } else { CONFLICT }]);
     }
 }
 
