@@ -51,12 +51,8 @@ struct HealthInputs {
     bootstrap_wait_reason: Option<String>,
     /// The error that the store has failed with.
     store_failure: Option<String>,
-    /// Whether the node has compared its clock with its peers' clocks, and may therefore assign versions.
-    is_clock_trusted: bool,
-    /// Whether the node has not loaded the ACL users yet.
-    is_loading_users: bool,
-    /// Whether the node may not know the current cluster-wide settings yet.
-    is_fetching_topology: bool,
+    /// See [`startup_wait_reason`].
+    startup_wait_reason: Option<&'static str>,
     /// Whether the node has been decommissioned or removed, and is about to shut down.
     has_left: bool,
     coverage: Coverage,
@@ -67,6 +63,19 @@ struct HealthInputs {
     /// Addresses of the members that have incomplete slots: slots for which they may have lost data, and for
     /// which they serve no reads from their own stores until anti-entropy has restored that data.
     members_with_incomplete_slots: Vec<String>,
+}
+
+/// The step of startup that `node` has not completed yet, or `None` if it has completed all of them.
+pub fn startup_wait_reason(node: &Node) -> Option<&'static str> {
+    if !node.clock.is_trusted() {
+        Some("this node is still comparing its clock with its peers' clocks")
+    } else if !node.are_users_loaded.load(Ordering::Relaxed) {
+        Some("this node is loading the ACL users from the other nodes")
+    } else if !node.has_fetched_topology.load(Ordering::Acquire) {
+        Some("this node is fetching the cluster-wide settings from the other nodes")
+    } else {
+        None
+    }
 }
 
 /// The current health of `node`.
@@ -84,9 +93,7 @@ pub fn check(node: &Node) -> Health {
         bootstrap_wait_reason: topology
             .is_none()
             .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
-        is_clock_trusted: node.clock.is_trusted(),
-        is_loading_users: !node.are_users_loaded.load(Ordering::Relaxed),
-        is_fetching_topology: !node.has_fetched_topology.load(Ordering::Acquire),
+        startup_wait_reason: startup_wait_reason(node),
         has_left: node.has_left(node.id),
         coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id)),
         ..HealthInputs::default()
@@ -131,12 +138,8 @@ fn evaluate(inputs: HealthInputs) -> Health {
             HealthState::Unavailable,
             format!("{slots_without_quorum} of {slot_count} slots have no quorum{affected_nodes}"),
         )
-    } else if !inputs.is_clock_trusted {
-        (HealthState::Starting, "this node is still comparing its clock with its peers' clocks".into())
-    } else if inputs.is_loading_users {
-        (HealthState::Starting, "this node is loading the ACL users from the other nodes".into())
-    } else if inputs.is_fetching_topology {
-        (HealthState::Starting, "this node is fetching the cluster-wide settings from the other nodes".into())
+    } else if let Some(startup_wait_reason) = inputs.startup_wait_reason {
+        (HealthState::Starting, startup_wait_reason.into())
     } else {
         (HealthState::Ok, format!("all slots have a quorum{affected_nodes}"))
     };
@@ -173,7 +176,7 @@ mod tests {
             redundant_slots: slots_with_redundancy,
             ..Coverage::default()
         };
-        HealthInputs { is_clock_trusted: true, coverage, ..HealthInputs::default() }
+        HealthInputs { coverage, ..HealthInputs::default() }
     }
 
     #[test]
@@ -219,7 +222,8 @@ mod tests {
             ..HealthInputs::default()
         });
         assert!(health.state == HealthState::Bootstrapping && health.reason.ends_with("a seed"));
-        let health = evaluate(HealthInputs { is_clock_trusted: false, ..inputs(u32::from(SLOTS), 0) });
+        let health =
+            evaluate(HealthInputs { startup_wait_reason: Some("a clock"), ..inputs(u32::from(SLOTS), 0) });
         assert_eq!(health.state, HealthState::Starting);
     }
 }

@@ -7,7 +7,6 @@ pub mod view;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
@@ -20,13 +19,11 @@ use gyre_storage::key::slot_of;
 use view::{AdvertisedCluster, AdvertisedNode};
 
 use crate::client::context::SyncCommandContext;
+use crate::client::health;
 
 /// `CLUSTER INFO`.
 pub fn info(cx: &SyncCommandContext<'_>) -> Reply {
-    let has_started = cx.node.clock.is_trusted()
-        && cx.node.are_users_loaded.load(Ordering::Relaxed)
-        && cx.node.has_fetched_topology.load(Ordering::Acquire);
-    render::info(&view(cx), has_started)
+    render::info(&view(cx), health::startup_wait_reason(cx.node).is_none())
 }
 
 /// `CLUSTER NODES`.
