@@ -86,9 +86,10 @@ impl Store {
     }
 
     /// Whether another node may have [taken over](Store::record_failover) an RMW requested at `requested_at`.
-    /// After a restart, this is true for every request that was made before the restart.
+    /// After a restart, this is true for every request that was made before the restart, and after the repair
+    /// of an incomplete slot, for every request that is not newer than all stored rows.
     pub fn may_have_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
-        requested_at <= self.timestamp_bounds.initial_bound || self.fences.may_cover(hash, requested_at)
+        requested_at <= self.timestamp_bounds.initial_bound || self.has_recorded_failover(hash, requested_at)
     }
 
     /// Whether this store may ever have recorded a failover that covers an RMW requested at `requested_at`.
@@ -171,7 +172,8 @@ mod tests {
         store.mark_incomplete(&SlotSet::all()).unwrap();
         write(&store, Hlc::from_millis(2_000));
         store.clear_repair_marks(&store.repair_marks().unwrap()).unwrap();
-        assert!(store.has_recorded_failover(7, requested_at));
+        assert!(store.has_recorded_failover(7, requested_at) && store.may_have_failed_over(7, requested_at));
+        assert!(!store.may_have_failed_over(7, Hlc::from_millis(2_001)));
         drop(store);
         assert!(open(&disk).has_recorded_failover(7, requested_at));
     }
