@@ -299,10 +299,7 @@ impl Store {
         }
         let record = match (lookup, key.projection) {
             (Lookup::Hit(record), projection) => record.project(projection),
-            (Lookup::Absent, _) => {
-                self.incomplete_slots.check(iter::once(key.slot()))?;
-                Record::ABSENT
-            }
+            (Lookup::Absent, _) => Record::ABSENT,
             (Lookup::Miss(_), Projection::Elements(_)) if tier == Tier::Memory => return Ok(None),
             (Lookup::Miss(_), Projection::Elements(ids)) => {
                 let flush_version = self.flush_versions.for_db(key.db);
@@ -313,7 +310,6 @@ impl Store {
                         self.read(key.with_projection(Projection::Whole))?.project(key.projection),
                     ));
                 }
-                self.incomplete_slots.check(iter::once(key.slot()))?;
                 assembler.into_record().without_flushed_elements(flush_version)
             }
             (Lookup::Miss(_), _) if self.large_keys.lock().contains_key(&key.hash64()) => return Ok(None),
@@ -326,6 +322,7 @@ impl Store {
                     }
                     return Ok(None);
                 };
+                // A record that may lack rows must not enter the cache.
                 self.incomplete_slots.check(iter::once(key.slot()))?;
                 let is_long_string_omitted = assembler.is_long_string_omitted();
                 let record =
@@ -333,6 +330,9 @@ impl Store {
                 if is_long_string_omitted { record } else { self.cache.fill(key, lease, record) }
             }
         };
+        // A cached record can lack rows too: after the loss of a disk, the first write to a key caches its
+        // row as the key's whole record.
+        self.incomplete_slots.check(iter::once(key.slot()))?;
         Ok(Some(self.apply_visibility(key, record)))
     }
 

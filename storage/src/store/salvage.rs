@@ -125,6 +125,24 @@ mod tests {
     use crate::version::{UnixMillis, Version};
 
     #[test]
+    fn the_row_cache_serves_no_read_of_an_incomplete_slot() {
+        let (store, old_key, new_key) = (Store::in_memory(), KeyRef::new(0, b"old"), KeyRef::new(0, b"new"));
+        let write = |key| {
+            let (mut batch, version) = (store.batch(), Version { hlc: Hlc(1), node: 1 });
+            batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") });
+            store.commit(&mut batch).unwrap();
+        };
+        write(old_key);
+        store.read(old_key).unwrap();
+        store.mark_incomplete(&SlotSet::all()).unwrap();
+        write(new_key);
+        for key in [old_key, new_key] {
+            assert!(matches!(store.try_read(key), Err(StorageError::Incomplete)));
+            assert!(matches!(store.read(key), Err(StorageError::Incomplete)));
+        }
+    }
+
+    #[test]
     fn an_incomplete_slot_becomes_readable_once_its_repair_mark_is_cleared() {
         let disk = MemoryDisk::new();
         let open = || {
