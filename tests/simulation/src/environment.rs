@@ -30,6 +30,13 @@ use crate::transactions::ForwardedRequest;
 /// The ratio of `tombstone-grace` to `hint-window`. The default values of these settings have the same ratio.
 const GRACE_TO_HINT_WINDOW_RATIO: Micros = 24;
 
+/// A worker of `node` marked a peer as unresponsive, because the link to that peer had stalled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LinkStall {
+    pub(crate) node: usize,
+    pub(crate) at: Micros,
+}
+
 /// The shared environment of all nodes.
 pub(crate) struct Env {
     pub(crate) queue: Queue<Event>,
@@ -71,8 +78,7 @@ pub(crate) struct Env {
     pub(crate) rings: Rings,
     /// The number of times that a node marked a peer as down.
     pub(crate) peers_marked_down: u64,
-    /// The times at which a worker marked a peer as unresponsive, because the link to that peer had stalled.
-    pub(crate) link_stalls: Vec<Micros>,
+    pub(crate) link_stalls: Vec<LinkStall>,
     /// The number of times that a disk became full.
     pub(crate) disks_filled: u64,
     /// Whether a majority of the wall clocks stays within the allowed clock skew throughout the run.

@@ -27,7 +27,7 @@ use gyre_storage::{FsyncPolicy, KeyRef, MemoryDisk, Record, Store, StoreOptions,
 use crate::clock::WallClock;
 use crate::commit::PendingCommit;
 use crate::control::{REQUEST_TIMEOUT, SimControlPlane};
-use crate::environment::Env;
+use crate::environment::{Env, LinkStall};
 use crate::event::{Event, NodeEvent, WorkerEvent};
 use crate::fault::FaultEvent;
 use crate::membership;
@@ -351,7 +351,7 @@ impl Node {
         let result = call(core, &mut shell, now);
         env.receipts.refresh(node_id(self.index), worker, core);
         let new_stalls = stalls_before..core.statistics().times_marked_unresponsive;
-        env.link_stalls.extend(new_stalls.map(|_| env.queue.now()));
+        env.link_stalls.extend(new_stalls.map(|_| LinkStall { node: self.index, at: env.queue.now() }));
         let tick_at = if env.has_idle_ticks { Some(core.next_tick()) } else { core.next_deadline() };
         if let Some(deadline) = tick_at
             && wakeup_at.is_none_or(|scheduled_at| scheduled_at > deadline.0)

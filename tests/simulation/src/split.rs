@@ -8,6 +8,7 @@ use std::fmt;
 use gyre_storage::Version;
 
 use crate::checkers::{Verdict, ensure};
+use crate::environment::LinkStall;
 use crate::history::{Action, KeyKind, Operation, OperationStatus};
 use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
@@ -22,8 +23,8 @@ pub(crate) const PARTITION_START: Micros = 20 * SECOND;
 pub(crate) const PARTITION_DURATION: Micros = 120 * SECOND;
 /// How long the two halves may take to detect the partition. Operations may fail until then.
 const DETECTION_TIME_MAX: Micros = 30 * SECOND;
-/// How long a peer can be unresponsive before the stall timeout ends the doubt about its liveness.
-const STALL_DOUBT_TIME: Micros = 800 * MS;
+/// The coordinator's stall timeout: how long a peer is unresponsive before fallbacks may replace it.
+const STALL_TIMEOUT: Micros = 800 * MS;
 
 /// Counts of the operations in one half of the cluster during the partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,7 +88,14 @@ pub fn run_partition_scenario(
     let mut sibling_writes: BTreeMap<usize, [u64; 2]> = BTreeMap::new();
     for operation in operations_during_partition {
         let half = half_of(operation);
-        halves[half].count_operation(operation, &world.env.link_stalls);
+        let replicas = &world.checkers.key(operation.key).replicas;
+        let is_during_stall = || {
+            let is_on_involved_node =
+                |stall: &&LinkStall| stall.node == operation.node || replicas.contains(&stall.node);
+            let stalls = world.env.link_stalls.iter().filter(is_on_involved_node);
+            is_explained_by_stall(operation.action, operation.ended_at.unwrap_or_default(), stalls)
+        };
+        halves[half].count_operation(operation, is_during_stall);
         let is_done = operation.status == OperationStatus::Done;
         match (world.plan.keys[operation.key].kind, operation.action) {
             (KeyKind::Register, Action::Set { .. } | Action::Delete) if is_done => {
@@ -124,6 +132,16 @@ pub fn run_partition_scenario(
     Ok(report)
 }
 
+/// Whether one of `stalls`, which occurred on the coordinator or on a replica of the key, explains why `action`
+/// was rejected at the time `rejected_at`. Reads and blind writes use fallbacks at once, so no stall does.
+fn is_explained_by_stall<'a>(
+    action: Action,
+    rejected_at: Micros,
+    mut stalls: impl Iterator<Item = &'a LinkStall>,
+) -> bool {
+    action.is_rmw() && stalls.any(|stall| (stall.at..stall.at + STALL_TIMEOUT).contains(&rejected_at))
+}
+
 impl PartitionReport {
     fn check(&self) -> Verdict {
         ensure!(
@@ -139,16 +157,14 @@ impl PartitionReport {
 }
 
 impl PartitionHalfStats {
-    /// Counts `operation`. `stalls` are the times at which peers were marked as unresponsive.
-    fn count_operation(&mut self, operation: &Operation, stalls: &[Micros]) {
+    /// Counts `operation`. `is_during_stall` tells whether a link stall explains its rejection.
+    fn count_operation(&mut self, operation: &Operation, is_during_stall: impl Fn() -> bool) {
         self.requested += 1;
         let started_at = operation.started_at.unwrap_or_default();
-        let is_during =
-            |&at: &Micros| operation.ended_at.is_some_and(|end| (at..at + STALL_DOUBT_TIME).contains(&end));
         match operation.status {
             OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
             _ if started_at < PARTITION_START + DETECTION_TIME_MAX => self.failed_initially += 1,
-            OperationStatus::Unavailable if stalls.iter().any(is_during) => self.rejected_during_stall += 1,
+            OperationStatus::Unavailable if is_during_stall() => self.rejected_during_stall += 1,
             _ => self.failed_later += 1,
         }
     }
@@ -188,6 +204,18 @@ impl fmt::Display for PartitionReport {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stall_explains_only_the_rejection_of_a_read_modify_write_within_the_stall_timeout() {
+        let stalls = [LinkStall { node: 0, at: SECOND }];
+        let is_explained = |action, at| is_explained_by_stall(action, at, stalls.iter());
+        assert!(is_explained(Action::Append, SECOND + MS));
+        assert!(
+            !is_explained(Action::Append, SECOND - MS)
+                && !is_explained(Action::Append, SECOND + STALL_TIMEOUT)
+        );
+        assert!(!is_explained(Action::Get, SECOND + MS) && !is_explained(Action::Delete, SECOND + MS));
+    }
 
     #[test]
     fn a_late_failure_or_a_diverged_replica_fails_the_run() {
