@@ -115,7 +115,9 @@ pub async fn with_progress_reports<T>(
         }
         if has_progress() {
             worker.step(|tick| match completion {
-                CompletionTag::Op(request) | CompletionTag::Versions(request) => {
+                CompletionTag::Op(request)
+                | CompletionTag::Versions(request)
+                | CompletionTag::OwnCells(request) => {
                     tick.core.extend_deadline(request, tick.now.mono);
                 }
                 CompletionTag::Peer { link, request, .. }

@@ -225,16 +225,30 @@ pub fn full_record_request_link(completion: CompletionTag) -> Option<LinkId> {
     }
 }
 
-/// Whether the read tagged `completion` needs only versions, not values.
-pub fn needs_only_versions(completion: CompletionTag) -> bool {
-    match completion {
-        CompletionTag::Versions(_) => true,
-        CompletionTag::Peer { reply_kind, .. } => matches!(reply_kind, PeerReplyKind::DigestReply(_)),
-        CompletionTag::Op(_)
-        | CompletionTag::CasAccepted { .. }
-        | CompletionTag::Transaction(_)
-        | CompletionTag::LogDeletion(_)
-        | CompletionTag::Ignored => false,
+/// What a read asks of the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadKind {
+    Record,
+    /// Only versions, not values.
+    Versions,
+    /// The record, even if its slot is incomplete. See [`CompletionTag::OwnCells`].
+    OwnCells,
+}
+
+impl ReadKind {
+    /// The kind of the read tagged `completion`.
+    pub fn of(completion: CompletionTag) -> ReadKind {
+        match completion {
+            CompletionTag::Versions(_)
+            | CompletionTag::Peer { reply_kind: PeerReplyKind::DigestReply(_), .. } => ReadKind::Versions,
+            CompletionTag::OwnCells(_) => ReadKind::OwnCells,
+            CompletionTag::Op(_)
+            | CompletionTag::Peer { .. }
+            | CompletionTag::CasAccepted { .. }
+            | CompletionTag::Transaction(_)
+            | CompletionTag::LogDeletion(_)
+            | CompletionTag::Ignored => ReadKind::Record,
+        }
     }
 }
 
@@ -328,8 +342,10 @@ impl coordinator::Shell for WorkerShell {
     }
 
     fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
-        let try_read =
-            if needs_only_versions(completion) { Store::try_read_versions } else { Store::try_read };
+        let try_read = match ReadKind::of(completion) {
+            ReadKind::Versions => Store::try_read_versions,
+            ReadKind::Record | ReadKind::OwnCells => Store::try_read,
+        };
         let is_deferred =
             full_record_request_link(completion).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
         match if is_deferred { Ok(None) } else { try_read(&self.node.store, key) } {

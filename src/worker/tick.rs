@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::worker::busy::monitored_read;
 use crate::worker::disk::{DISK_THREADS_MAX, blocking, failure_reason};
-use crate::worker::shell::{BatchEntry, DiskRead, needs_only_versions};
+use crate::worker::shell::{BatchEntry, DiskRead, ReadKind};
 use crate::worker::{Tick, Worker, large, maintenance};
 
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
@@ -237,17 +237,19 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
             let (started, mut bytes) = (Instant::now(), 0);
             let mut found: Vec<(DiskRead, Option<Option<Record>>)> = Vec::with_capacity(reads.len());
             while let Some(read) = reads.as_slice().first() {
+                let kind = ReadKind::of(read.completion);
                 let is_same_read = |earlier_read: &DiskRead| {
-                    earlier_read.key.key() == read.key.key()
-                        && needs_only_versions(earlier_read.completion)
-                            == needs_only_versions(read.completion)
+                    earlier_read.key.key() == read.key.key() && ReadKind::of(earlier_read.completion) == kind
                 };
                 let record = match found.last() {
                     Some((earlier_read, record)) if is_same_read(earlier_read) => record.clone(),
                     _ if bytes >= READ_BATCH_BYTES_MAX => break,
                     _ => {
-                        let record =
-                            store.read_unless_large(read.key.key(), !needs_only_versions(read.completion));
+                        let record = match kind {
+                            ReadKind::Record => store.read_unless_large(read.key.key(), true),
+                            ReadKind::Versions => store.read_unless_large(read.key.key(), false),
+                            ReadKind::OwnCells => store.read_even_if_incomplete(read.key.key()),
+                        };
                         let record = ok_or_log(record, "read from disk");
                         bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
                         record

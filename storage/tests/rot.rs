@@ -210,7 +210,7 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
         assert!(unreadable_keys(&results_after).len() <= unreadable.len() + 10);
         assert!(store.scan(Some(0), 0, 1 << 32, 10_000, 1 << 30, false).is_err());
         assert!(
-            store.read_for_repair(KeyRef::new(0, &key(unreadable[0]))).is_ok(),
+            store.read_even_if_incomplete(KeyRef::new(0, &key(unreadable[0]))).is_ok(),
             "repair can read an incomplete slot"
         );
 

@@ -183,6 +183,33 @@ fn a_node_that_lost_its_disk_rejoins_empty_with_its_old_id_and_a_higher_incarnat
 }
 
 #[test]
+fn a_node_that_has_not_restored_its_lost_disk_neither_serves_partial_keys_nor_loses_increments() {
+    let mut cluster = Cluster::start(3);
+    let mut client = cluster.client(2);
+    assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
+    for key in 0..30 {
+        assert_eq!(client.run(&format!("HSET hash:{key} a 1 b 2 c 3")), Reply::Integer(3));
+    }
+    let (id, seeds) = (client.status("node"), seeds(&cluster.nodes));
+    cluster.nodes[2].kill();
+    cluster.nodes[2].lose_disk();
+    // At this rate, anti-entropy takes much longer than the test.
+    cluster.nodes[2].start(&["--seeds", &seeds, "--node-id", &id, "--repair-rate", "1"]);
+    cluster.wait_until_ready();
+    let mut client = cluster.client(2);
+    assert_eq!(client.run("CONSISTENCY ONE"), Reply::ok());
+    for key in 0..30 {
+        assert_eq!(client.run(&format!("HSET hash:{key} d 4")), Reply::Integer(1));
+        let increments = client.pipeline(&vec![format!("INCR counter:{key}"); 50]);
+        assert_eq!(increments, Vec::from_iter((1..=50).map(Reply::Integer)));
+    }
+    for key in 0..30 {
+        assert_eq!(client.run(&format!("HGET hash:{key} a")), Reply::bulk("1"), "hash {key}");
+    }
+    assert!(client.status("reason").contains("still restoring data"));
+}
+
+#[test]
 fn a_second_process_cannot_take_the_id_of_a_live_node() {
     let cluster = Cluster::start(3);
     let id = cluster.client(2).status("node");

@@ -139,7 +139,8 @@ impl Coordinator {
             // This decision is a duplicate. The reply to the original decision is sent once the row is
             // stored.
             Some(Phase::Storing) => {}
-            // So is this one. A conflict could overtake the original reply, and make the outcome unknown.
+            // The row is stored, and the original decision was acknowledged. A conflict in reply to the
+            // duplicate could overtake that acknowledgment, and make the outcome unknown.
             None if self.env.committed_prepares.contains(&prepared_id) => {}
             // The row can no longer be committed: this node has dropped it, for example after a timeout, and
             // may have accepted another row since. As after any other conflict, the primary does not count

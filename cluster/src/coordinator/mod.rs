@@ -282,7 +282,9 @@ impl Coordinator {
                 shell.unlock(key_hash);
                 shell.respond(link, &cas_replica::reply_after_write(request, &body));
             }
-            CompletionTag::Op(request) => self.deliver(shell, now, self.env.config.node, request, body),
+            CompletionTag::Op(request) | CompletionTag::OwnCells(request) => {
+                self.deliver(shell, now, self.env.config.node, request, body);
+            }
             CompletionTag::Versions(request) => {
                 let body = if let ResponseBody::Found(record) = body {
                     ResponseBody::Versions(record)

@@ -18,9 +18,9 @@
 //!
 //! Without a CAS, increments and sibling writes update the primary's *own cell*, a cell that no other node
 //! writes. The newest row of that cell is always in the local store. The primary therefore merges its local
-//! record into the result of the read, even if other replicas served the read. It also holds the lock until
-//! the new row is stored locally, even after the client has its reply, because the next RMW of the key must
-//! see that row.
+//! record into the result of the read, even if other replicas served the read or the key's slot is
+//! incomplete. It also holds the lock until the new row is stored locally, even after the client has its
+//! reply, because the next RMW of the key must see that row.
 
 mod cas_primary;
 mod events;
@@ -247,9 +247,11 @@ impl RmwOp {
         self.round = self.round.wrapping_add(1);
         self.phase = RmwPhase::ReadingLocal;
         let request = cx.op.request(self.round);
-        let needs_value = self.acceptors.is_none() || self.rmw.as_rmw().needs_value();
-        let completion =
-            if needs_value { CompletionTag::Op(request) } else { CompletionTag::Versions(request) };
+        let completion = match self.acceptors {
+            None => CompletionTag::OwnCells(request),
+            Some(_) if self.rmw.as_rmw().needs_value() => CompletionTag::Op(request),
+            Some(_) => CompletionTag::Versions(request),
+        };
         match cx.shell.read(completion, cx.key) {
             Some(record) => self.on_local_record(cx, record),
             None => Action::Wait,

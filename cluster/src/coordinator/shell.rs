@@ -98,6 +98,10 @@ pub enum CompletionTag {
     Op(RequestId),
     /// Like `Op`, for a read of [`ReadMode::Versions`].
     Versions(RequestId),
+    /// Like `Op`, for a read of the cells that only this node writes. The shell serves this read even if the
+    /// key's slot is [incomplete](Shell::is_complete), because no other node is certain to have their newest
+    /// rows.
+    OwnCells(RequestId),
     /// For a peer's request: the result becomes the reply.
     Peer {
         /// The link for the reply.

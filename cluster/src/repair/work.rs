@@ -343,12 +343,12 @@ fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, S
     // If a key holds a large collection that is not in memory, its local elements are not read. The merge
     // then assumes that this node lacks all elements in the received record, and that the sender lacks all
     // local elements.
-    let read = |entry: &KeyRecord| match store.inner().read_for_repair(entry.key())? {
+    let read = |entry: &KeyRecord| match store.inner().read_even_if_incomplete(entry.key())? {
         Some(record) => Ok((record, false)),
         None => Ok((
             store
                 .inner()
-                .read_for_repair(entry.key().with_projection(Projection::NO_ELEMENTS))?
+                .read_even_if_incomplete(entry.key().with_projection(Projection::NO_ELEMENTS))?
                 .unwrap_or_default(),
             true,
         )),

@@ -102,9 +102,9 @@ impl Store {
     }
 
     /// The local record of `key`, even if its slot is incomplete. Repair uses this method while it restores
-    /// the missing rows. May block on disk I/O. Like [`Store::read_unless_large`], returns `None` for a large
+    /// the missing rows, and a primary to read the cells that only it writes. May block on disk I/O. Like [`Store::read_unless_large`], returns `None` for a large
     /// collection that would have to be loaded from disk.
-    pub fn read_for_repair(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
+    pub fn read_even_if_incomplete(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         if self.is_complete(key.slot()) {
             return self.read_unless_large(key, true);
         }
@@ -163,7 +163,7 @@ mod tests {
         disk.crash(0);
         let store = open();
         assert!(store.read(a).is_err() && store.try_read(a).is_err());
-        assert!(store.read(b).is_ok() && store.read_for_repair(a).is_ok());
+        assert!(store.read(b).is_ok() && store.read_even_if_incomplete(a).is_ok());
         assert!(store.scan(None, 0, 1 << 32, 10, 1_000, true).is_err());
         assert!(store.count_keys(&SlotSet::all(), UnixMillis(0)).is_err());
         let marks = store.repair_marks().unwrap();

@@ -28,10 +28,10 @@ impl Node {
             }
             WorkerEvent::RecordRead { completion, key } => {
                 self.step(env, worker, |core, shell, now| {
-                    if shell.decline_large_read(key.key()) {
+                    if shell.decline_large_read(completion, key.key()) {
                         return core.on_large_collection(shell, now, completion);
                     }
-                    let record = shell.read_store(key.key());
+                    let record = shell.read_store(completion, key.key());
                     core.on_local_record(shell, now, completion, record);
                 });
             }

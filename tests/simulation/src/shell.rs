@@ -62,9 +62,14 @@ impl SimShell<'_> {
         self.env.random.below(delay_max) * self.disk_slowdown
     }
 
-    /// The record of `key` as this node would return it, or `None` if the disk has failed.
-    pub(crate) fn read_store(&mut self, key: KeyRef<'_>) -> Option<Record> {
-        let record = self.store.read(key).ok()?;
+    /// The record of `key` as this node would return it for `completion`, or `None` if the read fails.
+    pub(crate) fn read_store(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
+        let record = match completion {
+            CompletionTag::OwnCells(_) if !self.store.is_complete(key.slot()) => {
+                self.store.read_even_if_incomplete(key).ok()??
+            }
+            _ => self.store.read(key).ok()?,
+        };
         self.record_stored_version(key, &record);
         Some(self.store_bug.read(key, record))
     }
@@ -80,10 +85,17 @@ impl SimShell<'_> {
     /// Declines a read of `key` if the key holds a large collection that is not cached, and the reader has
     /// asked not to wait for a slow load. In that case, loads the collection into the row cache for later
     /// reads. Returns whether the read was declined.
-    pub(crate) fn decline_large_read(&mut self, key: KeyRef<'_>) -> bool {
-        let is_large_and_uncached = key.projection == Projection::WholeIfReady
-            && matches!(self.store.read_unless_large(key, true), Ok(None));
-        is_large_and_uncached && self.store.warm_cache(key).is_ok()
+    pub(crate) fn decline_large_read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> bool {
+        let read = || match completion {
+            CompletionTag::OwnCells(_) => self.store.read_even_if_incomplete(key),
+            _ => self.store.read_unless_large(key, true),
+        };
+        let is_large_and_uncached = key.projection == Projection::WholeIfReady && matches!(read(), Ok(None));
+        if is_large_and_uncached {
+            // Loading fails if the key's slot is incomplete.
+            let _ = self.store.warm_cache(key);
+        }
+        is_large_and_uncached
     }
 
     /// Schedules the commit of the current batch, unless it is already scheduled.
@@ -293,6 +305,7 @@ impl Shell for SimShell<'_> {
         match completion {
             CompletionTag::Op(_) | CompletionTag::Versions(_) => self.record_coordinated_row(row),
             CompletionTag::Peer { .. }
+            | CompletionTag::OwnCells(_)
             | CompletionTag::CasAccepted { .. }
             | CompletionTag::Transaction(_)
             | CompletionTag::LogDeletion(_)

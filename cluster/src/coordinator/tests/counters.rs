@@ -236,6 +236,25 @@ fn at_level_one_a_node_with_a_failed_store_rejects_increments() {
 }
 
 #[test]
+fn a_node_with_an_incomplete_slot_continues_from_its_own_cell_that_no_other_replica_has_yet() {
+    let mut harness = Harness::new();
+    harness.shell.has_lost_rows = true;
+    harness.shell.record = Some(counter(ACTOR, 7, version(5), 4));
+    let tag = add_at_level(&mut harness, 2, ONE);
+    for completion in std::mem::take(&mut harness.shell.disk_reads) {
+        harness.core.on_local_record(&mut harness.shell, harness.now, completion, None);
+    }
+    let stored = value(5, b"40").merge(&counter(ACTOR, 6, version(5), 3));
+    for node in [2, 3] {
+        if !harness.pending_requests(node).is_empty() && harness.shell.row_batch.is_empty() {
+            harness.reply_as_replica(node, &stored);
+        }
+    }
+    harness.commit_batch();
+    assert_eq!(harness.outcome(tag), integer(46));
+}
+
+#[test]
 fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas() {
     for level in [ONE, QUORUM] {
         let mut harness = Harness::new();

@@ -201,10 +201,12 @@ impl Shell for MockShell {
         {
             return Some(record_without_value.clone());
         }
-        if self.record.is_none() {
+        let is_readable = !self.has_lost_rows || matches!(completion, CompletionTag::OwnCells(_));
+        let record = self.record.clone().filter(|_| is_readable);
+        if record.is_none() {
             self.disk_reads.push(completion);
         }
-        self.record.clone()
+        record
     }
 
     fn scan(&mut self, completion: CompletionTag, range: &ScanRange) {
