@@ -61,10 +61,12 @@ impl Process {
                 }
                 result
             }
-            // While anti-entropy is disabled, report that no slot is marked for repair, because the control
-            // plane would otherwise start an anti-entropy session for each marked slot.
+            // While anti-entropy is disabled, report only the marks of incomplete slots, because the control
+            // plane starts an anti-entropy session for each marked slot.
             StorageJob::LoadRepairMarks if env.repair_interval.is_none() => {
-                JobResult::RepairMarksLoaded(Ok(Vec::new()))
+                let mut marks = store.repair_marks().unwrap_or_default();
+                marks.retain(|(slot, _)| !store.is_complete(*slot));
+                JobResult::RepairMarksLoaded(Ok(marks))
             }
             StorageJob::Repair { work_id, work } => {
                 let replica =

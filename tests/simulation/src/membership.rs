@@ -186,8 +186,8 @@ impl Node {
     }
 
     /// Writes the topology, the incarnation number and the clock's timestamp to the stopped node's empty
-    /// store, so that its next process starts with them.
-    fn reset_for_rejoin(&mut self, RejoinState { incarnation, clock, topology }: &RejoinState) {
+    /// store, so that its next process starts with them. Marks the store's slots as incomplete.
+    fn reset_for_rejoin(&mut self, env: &Env, RejoinState { incarnation, clock, topology }: &RejoinState) {
         self.incarnation = incarnation - 1;
         self.with_store(|store| {
             let previous_incarnation = self.incarnation.to_be_bytes();
@@ -195,7 +195,7 @@ impl Node {
             result
                 .and_then(|()| store.meta_put(META_INCARNATION, &previous_incarnation))
                 .and_then(|()| store.persist_clock(*clock))
-                .and_then(|()| store.sync())
+                .and_then(|()| self.mark_slots_incomplete(store, env))
                 .expect("writes to a new disk succeed");
         });
     }
@@ -230,7 +230,7 @@ impl World {
             self.nodes[node].lose_disk(self.plan.has_cold_disk);
         }
         self.nodes_with_failed_sync.remove(&node);
-        self.nodes[node].reset_for_rejoin(&rejoin);
+        self.nodes[node].reset_for_rejoin(&self.env, &rejoin);
         self.rows_lost_at[node] = Some(self.env.queue.now());
         if self.env.bug != Some(PlantedBug::ExpiredMemberKeepsData) {
             self.handle_data_loss(node, DataLoss::Disk);

@@ -22,7 +22,9 @@ use gyre_cluster::tracking::TrackingTable;
 use gyre_cluster::transaction::Intent;
 use gyre_cluster::transaction::paxos::PaxosRequest;
 use gyre_storage::key::murmur3_128;
-use gyre_storage::{FsyncPolicy, KeyRef, MemoryDisk, Record, Store, StoreOptions, UnixMillis};
+use gyre_storage::{
+    FsyncPolicy, KeyRef, MemoryDisk, Record, Slot, StorageError, Store, StoreOptions, UnixMillis,
+};
 
 use crate::clock::WallClock;
 use crate::commit::PendingCommit;
@@ -189,7 +191,7 @@ impl Node {
         if self.postpone_start(env, &store) {
             return true;
         }
-        let Some((incarnation, incarnation_from_disk)) = next_incarnation(&store, self.incarnation) else {
+        let Some((incarnation, incarnation_from_disk)) = self.next_incarnation(&store, env) else {
             return false;
         };
         self.generation += 1;
@@ -263,6 +265,31 @@ impl Node {
         self.schedule_sync(env);
         self.schedule_compaction(env);
         true
+    }
+
+    /// Increments and persists the node's incarnation number, as the server does. The new number is one more
+    /// than the stored number or the number that the peers know, whichever is greater. If the peers know a
+    /// greater number, the node has lost its disk, and its slots become incomplete.
+    ///
+    /// Returns two numbers: the new one, and the stored one plus 1. Only [`PlantedBug::ActorReused`] uses the
+    /// second. Returns `None` if the disk fails.
+    fn next_incarnation(&self, store: &Store, env: &Env) -> Option<(u64, u64)> {
+        let stored_bytes = store.meta_get(META_INCARNATION).ok()?;
+        let stored_number =
+            stored_bytes.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
+        if stored_number < self.incarnation {
+            self.mark_slots_incomplete(store, env).ok()?;
+        }
+        let new_number = stored_number.max(self.incarnation) + 1;
+        store.meta_put(META_INCARNATION, &new_number.to_be_bytes()).ok()?;
+        Some((new_number, stored_number + 1))
+    }
+
+    /// Makes the empty `store` reject reads until anti-entropy has restored its rows, as the server does after
+    /// the loss of a disk. To save time, only the slots that contain a key of the run are marked.
+    pub(crate) fn mark_slots_incomplete(&self, store: &Store, env: &Env) -> Result<(), StorageError> {
+        let is_replica = |slot: &Slot| env.rings.joint.is_replica(node_id(self.index), *slot);
+        store.mark_incomplete(&env.slots.iter().copied().filter(is_replica).collect())
     }
 
     /// Schedules a connection attempt from each worker to each peer.
@@ -488,10 +515,7 @@ impl Node {
 
     /// The record of `key` on this node's disk, whether or not a process is running.
     pub(crate) fn stored_record(&self, key: KeyRef<'_>) -> Record {
-        match &self.process {
-            Some(process) => process.store.read(key).unwrap_or_default(),
-            None => self.with_store(|store| store.read(key).unwrap_or_default()),
-        }
+        self.with_store(|store| stored_record(store, key))
     }
 
     /// Runs a closure on the store, opening it temporarily if no process is running.
@@ -506,25 +530,19 @@ impl Node {
     }
 }
 
+/// The record of `key` in `store`, even if the key's slot is incomplete. It is empty if the disk has failed.
+pub(crate) fn stored_record(store: &Store, key: KeyRef<'_>) -> Record {
+    if store.is_complete(key.slot()) {
+        store.read(key).unwrap_or_default()
+    } else {
+        store.read_even_if_incomplete(key).ok().flatten().unwrap_or_default()
+    }
+}
+
 /// Planted bug: removes all hints from a store, as if they had been kept only in memory.
 fn lose_hints(store: &Store) {
     for stats in store.hint_stats() {
         let hints = store.hints_page(stats.target, None, usize::MAX).unwrap_or_default();
         let _ = store.remove_delivered_hints(stats.target, &hints);
     }
-}
-
-/// Increments and persists the node's incarnation number, as the server does. The new number is one more than
-/// the stored number or `known_to_peers`, whichever is greater. (In a real cluster, a node that has lost its
-/// disk learns `known_to_peers` from its peers.) Returns two numbers: the new one, and the stored one plus 1.
-/// Only [`PlantedBug::ActorReused`] uses the second. Returns `None` if the disk fails.
-fn next_incarnation(store: &Store, known_to_peers: u64) -> Option<(u64, u64)> {
-    let stored_number = store
-        .meta_get(META_INCARNATION)
-        .ok()?
-        .and_then(|bytes| bytes.try_into().ok())
-        .map_or(0, u64::from_be_bytes);
-    let new_number = stored_number.max(known_to_peers) + 1;
-    store.meta_put(META_INCARNATION, &new_number.to_be_bytes()).ok()?;
-    Some((new_number, stored_number + 1))
 }

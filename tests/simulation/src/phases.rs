@@ -201,6 +201,9 @@ impl World {
             if process.store.is_full() {
                 return format!("node {} has a full disk", node.index);
             }
+            if process.store.corruption_stats().incomplete_slots > 0 {
+                return format!("node {} has not restored the rows of its lost disk", node.index);
+            }
             if !process.hlc.is_trusted() || process.control.core.clock().state != ClockState::Agreed {
                 return format!("node {} has not agreed on the time with its peers", node.index);
             }

@@ -452,8 +452,7 @@ impl World {
 
     fn all_records(&self, node: &Node) -> Vec<Record> {
         node.with_store(|store| {
-            let read = |key: &crate::history::Key| store.read(key.key_ref()).unwrap_or_default();
-            self.plan.keys.iter().map(read).collect()
+            self.plan.keys.iter().map(|key| crate::node::stored_record(store, key.key_ref())).collect()
         })
     }
 
