@@ -63,6 +63,8 @@ struct HealthInputs {
     /// Addresses of the members that have incomplete slots: slots for which they may have lost data, and for
     /// which they serve no reads from their own stores until anti-entropy has restored that data.
     members_with_incomplete_slots: Vec<String>,
+    /// Addresses of the members that have just started, and have not reported whether their slots are complete.
+    members_with_unknown_state: Vec<String>,
 }
 
 /// The step of startup that `node` has not completed yet, or `None` if it has completed all of them.
@@ -105,6 +107,8 @@ pub fn check(node: &Node) -> Health {
             inputs.disk_full_members.push(member.client_addr.to_string());
         } else if node.has_incomplete_slots(member.id) {
             inputs.members_with_incomplete_slots.push(member.client_addr.to_string());
+        } else if !node.knows_current_state(member) {
+            inputs.members_with_unknown_state.push(member.client_addr.to_string());
         }
     }
     inputs.store_failure = store_failure;
@@ -154,6 +158,11 @@ fn evaluate(inputs: HealthInputs) -> Health {
         Some(format!(
             "these nodes may lack data until anti-entropy completes: {}",
             inputs.members_with_incomplete_slots.join(", ")
+        ))
+    } else if !inputs.members_with_unknown_state.is_empty() {
+        Some(format!(
+            "these nodes have just started, and have not reported whether they have all their data: {}",
+            inputs.members_with_unknown_state.join(", ")
         ))
     } else {
         None

@@ -12,7 +12,7 @@ use gyre_cluster::actor::Actor;
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::{ControlInput, ControlStatus};
 use gyre_cluster::coordinator::{Statistics, TransactionTable};
-use gyre_cluster::gossip::{NodeState, StoreHealth};
+use gyre_cluster::gossip::{NodeState, PeerView, StoreHealth};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::time::{MonoMicros, Now};
@@ -308,6 +308,14 @@ impl Node {
             return self.store.corruption_stats().incomplete_slots > 0;
         }
         self.gossip_matches(member, |state| state.is_incomplete)
+    }
+
+    /// Whether this node knows the state of the current process of `member`. Just after a restart of `member`,
+    /// gossip still has the state of its previous process.
+    pub fn knows_current_state(&self, member: &Member) -> bool {
+        let is_current =
+            |view: &PeerView| view.node_state.is_some() && view.heartbeat.incarnation >= member.incarnation;
+        member.id == self.id || self.control_status.load().peer(member.id).is_some_and(is_current)
     }
 
     /// Whether the state that `peer` has published by gossip satisfies `predicate`. Returns `false` if no

@@ -192,9 +192,17 @@ fn a_node_that_has_not_restored_its_lost_disk_neither_serves_partial_keys_nor_lo
     }
     let (id, seeds) = (client.status("node"), seeds(&cluster.nodes));
     cluster.nodes[2].kill();
+    cluster.wait_until_marked_down(&[2]);
     cluster.nodes[2].lose_disk();
     // At this rate, anti-entropy takes much longer than the test.
     cluster.nodes[2].start(&["--seeds", &seeds, "--node-id", &id, "--repair-rate", "1"]);
+    let mut observer = cluster.client(0);
+    eventually("a peer learns that the node is restoring its data", || {
+        let status = observer.run("GYRE STATUS");
+        assert_eq!(status.field("can-stop"), Some(&Reply::Integer(0)), "a second node must not be stopped");
+        let reason = observer.status("reason");
+        if reason.contains("still restoring data") { Ok(()) } else { Err(reason) }
+    });
     cluster.wait_until_ready();
     let mut client = cluster.client(2);
     assert_eq!(client.run("CONSISTENCY ONE"), Reply::ok());
