@@ -277,7 +277,7 @@ impl Node {
         let stored_bytes = store.meta_get(META_INCARNATION).ok()?;
         let stored_number =
             stored_bytes.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
-        if stored_number < self.incarnation {
+        if stored_number < self.incarnation && env.bug != Some(PlantedBug::ActorReused) {
             self.mark_slots_incomplete(store, env).ok()?;
         }
         let new_number = stored_number.max(self.incarnation) + 1;

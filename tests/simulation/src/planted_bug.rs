@@ -47,7 +47,8 @@ pub enum PlantedBug {
     /// When its process is killed, a node loses the *dirty marks* that record which parts of its Merkle trees
     /// must be rehashed.
     DirtyMarkLost,
-    /// A node that has lost its disk reuses an earlier actor ID for counter cells.
+    /// A node does not notice that it has lost its disk: it reuses an earlier actor ID for counter and sibling
+    /// cells, and its slots do not become incomplete.
     ActorReused,
     /// The causal context returned to a client covers not only the writes that the client has seen, but also
     /// slightly later ones.
