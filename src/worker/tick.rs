@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use gyre_cluster::coordinator::CompletionTag;
 use gyre_cluster::message::ScanRange;
 use gyre_cluster::topology::DatabaseRange;
-use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
+use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError, Store};
 use smallvec::SmallVec;
 
 use crate::worker::busy::monitored_read;
@@ -290,9 +290,13 @@ async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }:
         ok_or_log(blocking(move || store.warm_cache(key.key())).await, "load a large collection");
         return;
     }
+    let load = match ReadKind::of(completion) {
+        ReadKind::Record | ReadKind::Versions => Store::read,
+        ReadKind::OwnCells => Store::load_even_if_incomplete,
+    };
     let read = async {
         let _guard = worker.node().collection_load_lock.lock().await;
-        monitored_read(&worker, move |store| ok_or_log(store.read(key.key()), "read from disk")).await
+        monitored_read(&worker, move |store| ok_or_log(load(store, key.key()), "read from disk")).await
     };
     let record = large::with_progress_reports(&worker, completion, || true, read).await;
     worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, completion, record));

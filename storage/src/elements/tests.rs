@@ -14,6 +14,7 @@ use crate::purge::GcWatermark;
 use crate::record::{Record, ValueView};
 use crate::row::{Body, Cell, Row};
 use crate::scan::PREFIX_END;
+use crate::slots::{SlotRange, SlotSet};
 use crate::store::Store;
 use crate::tree::PrefixRange;
 
@@ -165,6 +166,17 @@ proptest! {
             (states, Vec::from_iter(live.iter().map(|key| (key.digest, key.kind, key.expiry))))
         });
         assert_eq!(state_as_large, state_as_small);
+    }
+
+    #[test]
+    fn a_key_in_an_incomplete_slot_can_be_loaded_whole(
+        steps in steps(), large_collection_threshold in 0usize..9
+    ) {
+        let store = store_of(&steps, large_collection_threshold);
+        let slots = SlotSet::from_ranges(&[SlotRange { first: key().slot(), last: key().slot() }]);
+        store.mark_incomplete(&slots).unwrap();
+        let record = store.load_even_if_incomplete(key()).unwrap();
+        assert_eq!(visible_state(&record), visible_state(&record_of(&steps)));
     }
 
     #[test]

@@ -4,12 +4,14 @@
 
 use super::Store;
 use crate::batch::Batch;
+use crate::elements::ElementId;
 use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::hints;
 use crate::incomplete;
 use crate::key::{KeyRef, Projection, Slot};
+use crate::read::large::ElementAction;
 use crate::read::{IncludeStrings, RecordAssembler};
 use crate::record::Record;
 use crate::slots::{SlotRange, SlotSet};
@@ -102,8 +104,9 @@ impl Store {
     }
 
     /// The local record of `key`, even if its slot is incomplete. Repair uses this method while it restores
-    /// the missing rows, and a primary to read the cells that only it writes. May block on disk I/O. Like [`Store::read_unless_large`], returns `None` for a large
-    /// collection that would have to be loaded from disk.
+    /// the missing rows, and a primary to read the cells that only it writes. May block on disk I/O. Like
+    /// [`Store::read_unless_large`], returns `None` for a large collection that would have to be loaded from
+    /// disk.
     pub fn read_even_if_incomplete(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         if self.is_complete(key.slot()) {
             return self.read_unless_large(key, true);
@@ -113,6 +116,20 @@ impl Store {
             _ => self.read_from_engine(key, Tier::Disk, IncludeStrings::All)?,
         };
         Ok(assembler.map(RecordAssembler::into_record).map(|record| self.apply_visibility(key, record)))
+    }
+
+    /// Like [`Store::read_even_if_incomplete`], but also loads a large collection, which can take seconds.
+    /// The record of an incomplete slot does not enter the row cache.
+    pub fn load_even_if_incomplete(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
+        if self.is_complete(key.slot()) {
+            return self.read(key);
+        }
+        if let Some(record) = self.read_even_if_incomplete(key)? {
+            return Ok(record);
+        }
+        let (_load_guard, reader) = (self.load_lock.lock(), self.open_large_key_reader(key)?);
+        let assembler = reader.scan(IncludeStrings::All, ElementId::FIRST, |_, _, _| ElementAction::Keep)?;
+        Ok(self.apply_visibility(key, assembler.into_record()))
     }
 }
 

@@ -65,9 +65,7 @@ impl SimShell<'_> {
     /// The record of `key` as this node would return it for `completion`, or `None` if the read fails.
     pub(crate) fn read_store(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
         let record = match completion {
-            CompletionTag::OwnCells(_) if !self.store.is_complete(key.slot()) => {
-                self.store.read_even_if_incomplete(key).ok()??
-            }
+            CompletionTag::OwnCells(_) => self.store.load_even_if_incomplete(key).ok()?,
             _ => self.store.read(key).ok()?,
         };
         self.record_stored_version(key, &record);
