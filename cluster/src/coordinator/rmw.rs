@@ -364,15 +364,16 @@ impl RmwOp {
 
     /// Continues after the local read has failed. This node may have lost rows of the key, including its own
     /// cells, so it no longer counts toward the majority. Instead, the RMW reads a quorum of the other
-    /// replicas, which between them have every acknowledged write.
+    /// replicas, which between them have every row that a CAS has decided.
+    ///
+    /// An RMW without a CAS fails instead. The newest row of its own cell may be on no other replica yet, and
+    /// a row that was computed from an older one would undo acknowledged writes.
     fn abstain(&mut self, cx: &mut Context<'_>) -> Action {
-        self.levels.read = self.levels.read.max(Consistency::Quorum);
         self.is_abstaining = true;
-        if self.acceptors.is_some() {
-            self.acceptors = Acceptors::excluding_primary(&self.replicas, cx.env.config.node);
-            if self.acceptors.is_none() {
-                return self.fail_as_unavailable();
-            }
+        self.acceptors =
+            self.acceptors.and_then(|_| Acceptors::excluding_primary(&self.replicas, cx.env.config.node));
+        if self.acceptors.is_none() {
+            return self.fail_as_unavailable();
         }
         self.start_quorum_read(cx)
     }

@@ -256,34 +256,39 @@ fn a_node_with_an_incomplete_slot_continues_from_its_own_cell_that_no_other_repl
 
 #[test]
 fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas() {
-    for level in [ONE, QUORUM] {
-        let mut harness = Harness::new();
-        harness.shell.record = None;
-        let tag = add_at_level(&mut harness, 2, level);
-        // This node reads its store twice: once to get its own counter cell, and once as a replica in the
-        // quorum read. Both reads fail.
-        for _ in 0..2 {
-            for completion in std::mem::take(&mut harness.shell.disk_reads) {
-                harness.core.on_local_record(&mut harness.shell, harness.now, completion, None);
-            }
+    let mut harness = Harness::new();
+    harness.shell.record = None;
+    let tag = add_at_level(&mut harness, 2, QUORUM);
+    // This node reads its store twice: once to get its own counter cell, and once as a replica in the quorum
+    // read. Both reads fail.
+    for _ in 0..2 {
+        for completion in std::mem::take(&mut harness.shell.disk_reads) {
+            harness.core.on_local_record(&mut harness.shell, harness.now, completion, None);
         }
-        assert!(harness.shell.row_batch.is_empty(), "nothing is written before the quorum read ends");
-        let stored = value(5, b"40").merge(&counter(ACTOR, 6, version(5), 3));
-        harness.reply_as_replica(2, &stored);
-        harness.reply_as_replica(3, &stored);
-        if level == QUORUM {
-            for node in [2, 3] {
-                assert!(harness.shell.row_batch.is_empty(), "both peers must accept the row first");
-                harness
-                    .reply(node, |_, request| Message::CasPrepared { request, prepared_id: RequestId(node) });
-            }
-            [2, 3]
-                .into_iter()
-                .for_each(|node| harness.reply(node, |_, request| Message::Applied { request }));
-        }
-        harness.commit_batch();
-        assert_eq!(harness.outcome(tag), integer(45), "{level:?}");
     }
+    assert!(harness.shell.row_batch.is_empty(), "nothing is written before the quorum read ends");
+    let stored = value(5, b"40").merge(&counter(ACTOR, 6, version(5), 3));
+    harness.reply_as_replica(2, &stored);
+    harness.reply_as_replica(3, &stored);
+    for node in [2, 3] {
+        assert!(harness.shell.row_batch.is_empty(), "both peers must accept the row first");
+        harness.reply(node, |_, request| Message::CasPrepared { request, prepared_id: RequestId(node) });
+    }
+    [2, 3].into_iter().for_each(|node| harness.reply(node, |_, request| Message::Applied { request }));
+    harness.commit_batch();
+    assert_eq!(harness.outcome(tag), integer(45));
+}
+
+#[test]
+fn at_level_one_a_node_that_cannot_read_its_own_cell_rejects_increments() {
+    let mut harness = Harness::new();
+    harness.shell.record = None;
+    let tag = add_at_level(&mut harness, 2, ONE);
+    let completion = harness.shell.disk_reads.remove(0);
+    harness.core.on_local_record(&mut harness.shell, harness.now, completion, None);
+    assert_eq!(harness.outcome(tag), unavailable(1, 0));
+    assert!(harness.shell.sent.is_empty() && harness.shell.row_batch.is_empty());
+    assert!(harness.shell.locks.is_empty());
 }
 
 #[test]
