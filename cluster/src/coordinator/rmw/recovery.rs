@@ -44,6 +44,10 @@ const RECONNECT_GRACE: Duration = Duration::from_millis(200);
 /// The pause between attempts grows by this much with each failure, up to [`BACKOFF_MAX`].
 const BACKOFF_STEP: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// If the only other live replica still rejects the row after this many attempts (about a quarter of a
+/// second), it has an in-doubt vote of its own or has fenced the row. Either lasts until the third replica
+/// returns, so writers of the key then fail instead of waiting.
+const REJECTED_ATTEMPTS_MAX: u32 = 8;
 /// The maximum number of attempts that one check of the table starts.
 const ATTEMPTS_PER_CHECK_MAX: usize = 1_024;
 
@@ -314,10 +318,14 @@ impl Operation for CasRecoveryOp {
             table.remove_vote(key_hash);
             return cx.env.delete_log_entries_soon(now, self.vote.id.log_keys());
         }
+        let needs_absent_replica = self.phase == Phase::Proposing && self.replicas.has_absent_owners();
         table.update_vote(key_hash, |entry| {
             entry.recover_at =
                 Some(now + BACKOFF_STEP.saturating_mul(entry.failed_attempts).min(BACKOFF_MAX));
             entry.failed_attempts = entry.failed_attempts.saturating_add(1);
+            if needs_absent_replica && entry.failed_attempts >= REJECTED_ATTEMPTS_MAX {
+                entry.overdue_at = Some(now);
+            }
         });
     }
 }

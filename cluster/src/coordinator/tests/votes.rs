@@ -191,6 +191,23 @@ fn writers_fail_instead_of_waiting_for_a_recovery_that_keeps_failing() {
 }
 
 #[test]
+fn writers_wait_only_briefly_for_a_recovery_that_needs_the_unreachable_replica() {
+    let mut harness = Harness::new();
+    let (tag, _) = start_in_doubt_cas(&mut harness);
+    let later_tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    for elapsed_ms in (0..400).step_by(10) {
+        assert!(elapsed_ms > 150 || harness.is_pending(tag), "the conflict may be a transient one");
+        if !harness.pending_requests(2).is_empty() {
+            harness.reply_as_replica(2, &Record::ABSENT);
+            reply_with_conflict(&mut harness, 2);
+        }
+        harness.advance_ms(10);
+    }
+    assert_eq!(harness.outcome(tag), timeout(2, 0));
+    assert_eq!(harness.outcome(later_tag), Outcome::Failed(Failure::BlockedByIntent));
+}
+
+#[test]
 fn after_a_restart_the_row_takes_effect_only_if_a_replica_may_have_it() {
     let (mut harness, _) = restart_during(&SET_NX);
     assert_eq!(write_conflict(&harness), Some(Reason::Busy));
