@@ -63,7 +63,7 @@ fn main() {
     settings(&directory).objects(objects).compile("rocksdb");
 }
 
-/// The compiler settings, copied from the build script of `librocksdb-sys`.
+/// The compiler settings: those of the build script of `librocksdb-sys`, with two changes for speed.
 fn settings(directory: &Path) -> cc::Build {
     let sources = Path::new(CRATE).join("rocksdb");
     let mut build = cc::Build::new();
@@ -74,6 +74,11 @@ fn settings(directory: &Path) -> cc::Build {
     build.flag("-include").flag("cstdint");
     let mut defines = vec!["NDEBUG", "LZ4", "ZSTD", "HAVE_ALIGNED_NEW", "HAVE_UINT128_EXTENSION"];
     defines.extend(["ROCKSDB_PLATFORM_POSIX", "ROCKSDB_LIB_IO_POSIX"]);
+    // Gyre does not read RocksDB's per-thread counters, which cost a function call in every key comparison.
+    defines.extend(["NPERF_CONTEXT", "NIOSTATS_CONTEXT"]);
+    // The library is linked only into executables. With `-fPIC`, the compiler must assume that another library
+    // can replace any function, and so cannot inline it.
+    build.pic(false).flag("-fPIE");
     if TARGET.contains("linux") {
         defines.extend(["OS_LINUX", "ROCKSDB_SCHED_GETCPU_PRESENT", "ROCKSDB_AUXV_GETAUXVAL_PRESENT"]);
         defines.extend(["ROCKSDB_FALLOCATE_PRESENT", "ROCKSDB_RANGESYNC_PRESENT"]);
