@@ -1,4 +1,4 @@
-// The data structure of the memtable that Gyre uses for rows. It is an array of buckets, indexed by ring
+// The data structure of Gyre's memtable. It is an array of buckets, indexed by ring
 // position. Each bucket is a sorted list.
 //
 // RocksDB's default memtable is a skip list. Inserting a random key into it takes about twenty comparisons,
@@ -11,7 +11,9 @@
 // If many keys share their leading bits (one hot slot, or the rows of one key), a bucket's list could grow
 // long. Therefore, a list that is found to exceed `kListMax` entries is converted to a skip list (Pugh, "Skip
 // Lists: A Probabilistic Alternative to Balanced Trees", 1990), so an insert costs O(log n) at worst. The
-// head links of such a skip list, one for each level, are called its "tower".
+// head links of such a skip list, one for each level, are called its "tower". Keys that share their leading
+// bits are often inserted almost in order, as in a stream or in the expiry index. An insert therefore starts
+// at the previous one (a finger search: Pugh, "A Skip List Cookbook", 1990).
 //
 // RocksDB guarantees that there is only one writer at a time (`allow_concurrent_memtable_write=false`).
 // Concurrent writers would gain nothing, because an insert takes so little time. Readers need no locks,
@@ -77,6 +79,9 @@ struct Node {
 // The head links of a bucket that was converted to a skip list, one per level.
 struct Tower {
   Link first[kLevels];
+  // For each level, the last entry that does not sort after the most recently inserted entry, or null. Only the
+  // writer uses this array.
+  Node* finger[kLevels];
 };
 
 // A bucket is a tagged pointer: to the first entry of a list or, if the lowest bit is set, to a tower.
@@ -100,11 +105,12 @@ class Buckets {
  public:
   using KeyComparator = rocksdb::MemTableRep::KeyComparator;
 
-  // `count` is the number of buckets. It must be a power of two, and at least 2.
-  Buckets(const KeyComparator& compare, rocksdb::Allocator* allocator, size_t count)
+  // `count` is the number of buckets. It must be a power of two, and at least 2. The buckets evenly divide
+  // the positions that fit in `position_bits` bits. Any greater position belongs to the last bucket.
+  Buckets(const KeyComparator& compare, rocksdb::Allocator* allocator, size_t count, int position_bits)
       : compare_(compare),
         allocator_(allocator),
-        shift_(kPositionBits - std::countr_zero(count)),
+        shift_(std::clamp(position_bits - std::countr_zero(count), 0, kPositionBits)),
         count_(count),
         buckets_(new Link[count]()),
         words_((count + 63) / 64),
@@ -167,7 +173,7 @@ class Buckets {
     for (size_t i = 0; i < kPositionBits / 8; ++i) {
       position = position << 8 | (i < bytes ? static_cast<uint8_t>(internal_key[i]) : 0);
     }
-    return position >> shift_;
+    return std::min<size_t>(position >> shift_, count_ - 1);
   }
 
   // The first entry of `bucket`. This and the following lookups return null if there is no such entry.
@@ -282,18 +288,29 @@ class Buckets {
     }
   }
 
+  // Whether `key` belongs directly after the finger on `level`. If so, that is true of all higher levels too.
+  bool FollowsFinger(Tower* tower, int level, const Slice& key) const {
+    Node* const finger = tower->finger[level];
+    return (finger == nullptr || Precedes(finger, &key)) &&
+           !Precedes(After(tower, finger, level).load(std::memory_order_relaxed), &key);
+  }
+
   // Links `node` into a skip list.
   void InsertIntoSkipList(Tower* tower, Node* node, const Slice& key) {
-    const int levels = node->StashedLevels();
-    Link* links[kLevels];
-    Node* before = nullptr;
-    for (int level = kLevels - 1; level >= 0; --level) {
-      before = WalkLevel(tower, before, level, &key);
-      links[level] = &After(tower, before, level);
+    int level = 0;
+    while (level < kLevels && !FollowsFinger(tower, level, key)) {
+      ++level;
     }
-    for (int level = 0; level < levels; ++level) {
-      node->Next(level).store(links[level]->load(std::memory_order_relaxed), std::memory_order_relaxed);
-      links[level]->store(node, std::memory_order_release);
+    Node* before = level < kLevels ? tower->finger[level] : nullptr;
+    while (level-- > 0) {
+      tower->finger[level] = before = WalkLevel(tower, before, level, &key);
+    }
+    const int levels = node->StashedLevels();
+    for (level = 0; level < levels; ++level) {
+      Link& link = After(tower, tower->finger[level], level);
+      node->Next(level).store(link.load(std::memory_order_relaxed), std::memory_order_relaxed);
+      link.store(node, std::memory_order_release);
+      tower->finger[level] = node;
     }
   }
 

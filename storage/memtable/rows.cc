@@ -1,8 +1,8 @@
-// Adapts the data structure of Gyre's memtable for rows (buckets.h) to RocksDB's `MemTableRep` interface.
+// Adapts the data structure of Gyre's memtable (buckets.h) to RocksDB's `MemTableRep` interface.
 // README.md explains why Gyre has its own memtable.
 //
 // Linking this file registers the memtable under the name "GyreRows", so that it can be selected in a RocksDB
-// option string such as "memtable_factory={id=GyreRows;buckets=8192}".
+// option string such as "memtable_factory={id=GyreRows;buckets=8192;position_bits=32}".
 
 #include "rocksdb/version.h"
 
@@ -12,6 +12,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <cstddef>
 #include <memory>
 #include <new>
 #include <string>
@@ -126,8 +127,8 @@ class RowsIterator final : public MemTableRep::Iterator {
 
 class RowsRep final : public MemTableRep {
  public:
-  RowsRep(const KeyComparator& compare, Allocator* allocator, size_t buckets)
-      : MemTableRep(allocator), rows_(compare, allocator, buckets) {}
+  RowsRep(const KeyComparator& compare, Allocator* allocator, size_t buckets, int position_bits)
+      : MemTableRep(allocator), rows_(compare, allocator, buckets, position_bits) {}
 
   KeyHandle Allocate(const size_t len, char** buf) override { return *buf = rows_.Allocate(len); }
 
@@ -151,14 +152,20 @@ class RowsRep final : public MemTableRep {
   Buckets rows_;
 };
 
+// See the constructor of `Buckets`.
+struct RowsOptions {
+  size_t buckets = kBucketsDefault;
+  int position_bits = gyre::kPositionBits;
+};
+
 std::unordered_map<std::string, rocksdb::OptionTypeInfo> option_types = {
-    {"buckets",
-     {0, rocksdb::OptionType::kSizeT, rocksdb::OptionVerificationType::kNormal, rocksdb::OptionTypeFlags::kNone}},
+    {"buckets", {offsetof(RowsOptions, buckets), rocksdb::OptionType::kSizeT}},
+    {"position_bits", {offsetof(RowsOptions, position_bits), rocksdb::OptionType::kInt}},
 };
 
 class RowsFactory final : public rocksdb::MemTableRepFactory {
  public:
-  RowsFactory() { RegisterOptions("GyreRowsOptions", &buckets_, &option_types); }
+  RowsFactory() { RegisterOptions("GyreRowsOptions", &options_, &option_types); }
 
   static const char* kClassName() { return "GyreRows"; }
   const char* Name() const override { return kClassName(); }
@@ -166,11 +173,12 @@ class RowsFactory final : public rocksdb::MemTableRepFactory {
   using rocksdb::MemTableRepFactory::CreateMemTableRep;
   MemTableRep* CreateMemTableRep(const MemTableRep::KeyComparator& compare, Allocator* allocator,
                                  const rocksdb::SliceTransform*, rocksdb::Logger*) override {
-    return new RowsRep(compare, allocator, std::bit_ceil(std::clamp(buckets_, size_t{2}, kBucketsMax)));
+    const size_t buckets = std::bit_ceil(std::clamp(options_.buckets, size_t{2}, kBucketsMax));
+    return new RowsRep(compare, allocator, buckets, options_.position_bits);
   }
 
  private:
-  size_t buckets_ = kBucketsDefault;
+  RowsOptions options_;
 };
 
 [[maybe_unused]] const auto& registered = rocksdb::ObjectLibrary::Default()->AddFactory<rocksdb::MemTableRepFactory>(

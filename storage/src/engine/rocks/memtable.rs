@@ -1,4 +1,4 @@
-//! RocksDB options that select Gyre's custom memtable for rows, which is implemented in
+//! RocksDB options that select Gyre's custom memtable, which is implemented in
 //! `storage/memtable/rows.cc`. It sorts rows into *buckets* by the first four bytes of their keys.
 
 use rocksdb::Options;
@@ -10,17 +10,21 @@ const MEMTABLE_BYTES_PER_BUCKET: usize = 256;
 /// Options for the memtable of `storage/memtable/rows.cc`, with enough buckets for a memtable of size
 /// `memtable_bytes`. The database must not allow concurrent memtable writes.
 ///
-/// The memtable is designed for keys whose first four bytes are uniformly distributed. It also orders any
-/// other keys correctly, but is then only as fast as a skip list.
+/// The memtable is designed for keys whose first four bytes are a big-endian integer of
+/// `position_bits` uniformly distributed bits. Other keys, such as
+/// those of the expiry index, end up in one skip list. That list is still cheaper than RocksDB's, because it
+/// compares keys without virtual calls.
 #[expect(
     clippy::expect_used,
     reason = "the memtable is statically linked, so its option string always parses"
 )]
-pub(super) fn bucketed_memtable_options(memtable_bytes: usize) -> Options {
+pub(super) fn bucketed_memtable_options(memtable_bytes: usize, position_bits: u32) -> Options {
     // The memtable rounds the number of buckets up to a power of two.
     let bucket_count = memtable_bytes / MEMTABLE_BYTES_PER_BUCKET;
     Options::default()
-        .get_options_from_string(format!("memtable_factory={{id=GyreRows;buckets={bucket_count}}}"))
+        .get_options_from_string(format!(
+            "memtable_factory={{id=GyreRows;buckets={bucket_count};position_bits={position_bits}}}"
+        ))
         .expect("the GyreRows memtable is registered")
 }
 
@@ -42,9 +46,9 @@ mod tests {
     /// A write buffer size that no test reaches, so that all entries stay in the memtable.
     const NEVER_FLUSH_BYTES: usize = 64 << 20;
 
-    fn open(memtable_bytes: usize) -> (TempDir, DB) {
+    fn open(memtable_bytes: usize, position_bits: u32) -> (TempDir, DB) {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = bucketed_memtable_options(memtable_bytes);
+        let mut options = bucketed_memtable_options(memtable_bytes, position_bits);
         options.create_if_missing(true);
         options.set_write_buffer_size(NEVER_FLUSH_BYTES);
         options.set_allow_concurrent_memtable_write(false);
@@ -78,15 +82,15 @@ mod tests {
 
     #[test]
     fn the_options_file_of_rocksdb_shows_that_the_custom_memtable_is_in_use() {
-        let (dir, _db) = open(2 << 20);
+        let (dir, _db) = open(2 << 20, 18);
         let options = fs::read_dir(dir.path())
             .unwrap()
             .map(|file| file.unwrap().path())
             .find(|path| path.file_name().unwrap().to_string_lossy().starts_with("OPTIONS"))
             .unwrap();
-        assert!(
-            fs::read_to_string(options).unwrap().contains("memtable_factory={id=GyreRows;buckets=8192;}")
-        );
+        let options = fs::read_to_string(options).unwrap();
+        let line = options.lines().find(|line| line.contains("memtable_factory={id=GyreRows;")).unwrap();
+        assert!(line.contains("buckets=8192;") && line.contains("position_bits=18;"), "{line}");
     }
 
     /// Generates keys whose first four bytes, the ring position, are often equal or close and sometimes
@@ -96,6 +100,7 @@ mod tests {
             6 => Just(0x4000_0000_u32),
             2 => 0x4000_0000_u32..0x4000_0010,
             1 => Just(0),
+            2 => 0..1_u32 << 19,
             1 => Just(u32::MAX),
             3 => any::<u32>(),
         ];
@@ -115,10 +120,11 @@ mod tests {
         #[test]
         fn the_memtable_behaves_like_an_ordered_map(
             memtable_bytes in prop_oneof![Just(0), Just(16 << 10), Just(2_usize << 20)],
+            position_bits in prop_oneof![Just(32_u32), Just(18), Just(4)],
             writes in prop::collection::vec((any_key(), prop::option::weighted(0.9, any::<u16>())), 0..300),
             probes in prop::collection::vec(any_key(), 20),
         ) {
-            let (_dir, db) = open(memtable_bytes);
+            let (_dir, db) = open(memtable_bytes, position_bits);
             let mut model = BTreeMap::new();
             for (key, value) in &writes {
                 if let Some(value) = value {
@@ -158,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_reader_sees_consistent_snapshots_during_concurrent_writes() {
-        let (_dir, db) = open(1 << 20);
+        let (_dir, db) = open(1 << 20, 32);
         let completed_writes: [AtomicU32; WRITERS as usize] = Default::default();
         thread::scope(|scope| {
             for (writer, completed_writes) in (0_u32..).zip(&completed_writes) {

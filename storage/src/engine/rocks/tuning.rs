@@ -21,8 +21,10 @@ use crate::superseded::SupersededFilter;
 /// measurement with only 10 bits per key, one in fifteen `INCR` commands on a nonexistent key caused such a
 /// disk read.
 const BLOOM_BITS_PER_KEY: f64 = 15.0;
-/// Memtable size for rarely written column families.
+/// Memtable size for the column families other than that of the rows.
 const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
+/// The key of a dirty mark begins with the number of a segment of the ring, which has this many bits.
+const DIRTY_MARK_BITS: u32 = 18;
 /// The write buffer for rows ([`StoreOptions::memtable_bytes`]) is split into at most this many small
 /// memtables, which are merged when they are flushed. An insert then searches a structure that fits in the
 /// CPU cache, and yet a flush writes as large an SST file as it would with a single large memtable. The cost
@@ -84,20 +86,15 @@ impl Tuning {
         match name {
             _ if name == Family::Rows.name() => self.row_family_options(),
             _ if name == Family::Expiry.name() => self.expiry_family_options(),
-            _ if name == Family::Transactions.name() => self.transaction_family_options(),
-            _ => self.rarely_written_family_options(),
+            _ if name == Family::Dirty.name() => self.common_options(SMALL_MEMTABLE_BYTES, DIRTY_MARK_BITS),
+            _ => self.common_options(SMALL_MEMTABLE_BYTES, u32::BITS),
         }
     }
 
     fn row_family_options(&self) -> Options {
         let memtables_per_flush =
             (self.memtable_bytes / ROW_MEMTABLE_BYTES_MIN).clamp(1, MEMTABLES_PER_FLUSH_MAX);
-        let bytes_per_memtable = self.memtable_bytes / memtables_per_flush;
-        let mut options = self.with_common_settings(match self.memtable {
-            Memtable::Buckets => bucketed_memtable_options(bytes_per_memtable),
-            Memtable::SkipList => Options::default(),
-        });
-        options.set_write_buffer_size(bytes_per_memtable);
+        let mut options = self.common_options(self.memtable_bytes / memtables_per_flush, u32::BITS);
         options.set_min_write_buffer_number_to_merge(saturating_i32(memtables_per_flush));
         options.set_max_write_buffer_number(saturating_i32(memtables_per_flush * PENDING_FLUSHES_MAX));
         options.set_max_bytes_for_level_base(
@@ -120,30 +117,19 @@ impl Tuning {
     /// Every pass of the expiry sweeper must skip the deleted entries until they are compacted, so files with
     /// a high proportion of deletions are compacted early.
     fn expiry_family_options(&self) -> Options {
-        let mut options = self.rarely_written_family_options();
+        let mut options = self.common_options(SMALL_MEMTABLE_BYTES, u32::BITS);
         options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
         options
     }
 
-    /// The keys of the transaction log begin with a timestamp, and entries are deleted soon after they are
-    /// written. Each insertion into the memtable therefore starts its search at the previous insertion.
-    #[expect(clippy::expect_used, reason = "the option string is a constant")]
-    fn transaction_family_options(&self) -> Options {
-        let options =
-            Options::default().get_options_from_string("memtable_insert_with_hint_prefix_extractor=fixed:1");
-        let mut options = self.with_common_settings(options.expect("the option string is valid"));
-        options.set_write_buffer_size(SMALL_MEMTABLE_BYTES);
-        options
-    }
-
-    fn rarely_written_family_options(&self) -> Options {
-        let mut options = self.with_common_settings(Options::default());
-        options.set_write_buffer_size(SMALL_MEMTABLE_BYTES);
-        options
-    }
-
-    /// Adds the settings shared by all column families to `options`.
-    fn with_common_settings(&self, mut options: Options) -> Options {
+    /// The options that all column families share, with memtables of `bytes_per_memtable` each. See
+    /// [`bucketed_memtable_options`] for `position_bits`.
+    fn common_options(&self, bytes_per_memtable: usize, position_bits: u32) -> Options {
+        let mut options = match self.memtable {
+            Memtable::Buckets => bucketed_memtable_options(bytes_per_memtable, position_bits),
+            Memtable::SkipList => Options::default(),
+        };
+        options.set_write_buffer_size(bytes_per_memtable);
         let mut table_options = BlockBasedOptions::default();
         table_options.set_block_cache(&self.cache);
         table_options.set_block_size(BLOCK_BYTES);
