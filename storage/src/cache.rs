@@ -63,7 +63,7 @@ use self::loading::CurrentLoad;
 use crate::elements::ElementKind;
 use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
-use crate::record::{Collection, EffectiveExpiry, Record, RecordBuilder};
+use crate::record::{Collection, EffectiveExpiry, Record};
 use crate::row::{Cell, Row};
 use crate::version::Version;
 use crate::visibility::Visibility;
@@ -445,10 +445,7 @@ impl Stripe {
         let Some(entry) = self.table.find_mut(hash, |entry| entry.has_key(row.key)) else {
             if is_complete_record && self.is_cacheable(row.key, row.bytes()) {
                 put_entry_key(scratch, row.key);
-                let mut builder = RecordBuilder::default();
-                builder.add(row);
-                builder.encode_into(scratch);
-                let collection = builder.elements().map(|elements| Arc::new(Collection::from(elements)));
+                let collection = encode_row(row, scratch);
                 self.insert_if_absent(hash, row.key, scratch, collection);
             }
             return None;

@@ -20,7 +20,6 @@ mod stream_trim;
 mod summary;
 mod watermarks;
 
-use std::borrow::Cow;
 use std::sync::OnceLock;
 
 use crate::record::mix;
@@ -98,8 +97,9 @@ impl PartialEq for Elements {
 
 impl Eq for Elements {}
 
-/// A sorted set with at least this many members always has a score index.
-const SCORE_INDEX_MEMBERS_MIN: usize = 1_024;
+/// A sorted set with at least this many members always has a score index. Commands work on a clone of the
+/// elements, so a smaller set is sorted again by every command that needs its order.
+const SCORE_INDEX_MEMBERS_MIN: usize = 64;
 
 /// How many elements [`Elements::prefetch`] reads.
 const PREFETCH_ELEMENTS_MAX: usize = 8;
@@ -277,20 +277,15 @@ impl Elements {
         content.into_iter().for_each(|content| self.add_to_totals(id, version, content));
     }
 
-    /// Like [`Elements::newer_than`], but returns a reference to `self` instead of a copy in the common case
-    /// that no row is at or below `base`.
-    pub(crate) fn borrow_newer_than(&self, base: Version) -> Cow<'_, Elements> {
-        if base <= self.base || self.version_lower_bound > base {
-            Cow::Borrowed(self)
-        } else {
-            Cow::Owned(self.newer_than(base))
-        }
+    /// Whether all rows are known to be newer than `base`.
+    pub(crate) fn is_newer_than(&self, base: Version) -> bool {
+        base <= self.base || self.version_lower_bound > base
     }
 
     /// Returns a copy without the rows at or below `base`. The copy also ignores such rows in later merges.
     #[must_use]
     pub fn newer_than(&self, base: Version) -> Elements {
-        if base <= self.base || self.version_lower_bound > base {
+        if self.is_newer_than(base) {
             return Elements { base: base.max(self.base), ..self.clone() };
         }
         let mut filtered = Elements { base, omitted_kinds: self.omitted_kinds, ..Elements::default() };

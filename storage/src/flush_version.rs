@@ -1,6 +1,7 @@
 //! Flush versions: for each database, the version up to which `FLUSHDB` or `FLUSHALL` has deleted all rows.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 
@@ -14,23 +15,35 @@ pub(crate) const DATABASES_MAX: usize = 256;
 /// The flush version of every database, shared with the compaction filter, which removes the deleted rows
 /// from disk. Flush versions only increase.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FlushVersions(Arc<ArcSwap<Vec<Version>>>);
+pub(crate) struct FlushVersions(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    versions: ArcSwap<Vec<Version>>,
+    /// Whether any database was ever cleared. Every read checks this, which is cheaper than loading `versions`.
+    is_any_flushed: AtomicBool,
+}
 
 impl FlushVersions {
     /// The flush version of `db`; [`Version::ZERO`] if `FLUSHDB` or `FLUSHALL` has never cleared it.
     pub(crate) fn for_db(&self, db: u8) -> Version {
-        for_db(&self.0.load(), db)
+        if self.0.is_any_flushed.load(Ordering::SeqCst) {
+            for_db(&self.0.versions.load(), db)
+        } else {
+            Version::ZERO
+        }
     }
 
     /// All flush versions, indexed by database number. A database whose number is beyond the end of the
     /// vector was never cleared.
     pub(crate) fn all(&self) -> Arc<Vec<Version>> {
-        self.0.load_full()
+        self.0.versions.load_full()
     }
 
     /// Replaces the flush versions with `merged`, the result of [`FlushVersions::merged_with`].
     pub(crate) fn install(&self, merged: Vec<Version>) {
-        self.0.store(Arc::new(merged));
+        self.0.is_any_flushed.fetch_or(!merged.is_empty(), Ordering::SeqCst);
+        self.0.versions.store(Arc::new(merged));
     }
 
     /// For each database, the greater of its current flush version and its entry in `new_versions`. Returns

@@ -128,9 +128,10 @@ fn crc16(bytes: &[u8]) -> u16 {
     // The `crc` crate is slow on partial blocks, so pad the first block with leading zeros, which do not
     // change this CRC.
     let (head, blocks) = bytes.as_rchunks::<16>();
-    let mut digest = CRC16.digest();
-    digest.update(&head.iter().fold(0_u128, |block, &byte| block << 8 | u128::from(byte)).to_be_bytes());
-    digest.update(blocks.as_flattened());
+    let (mut digest, mut first_block) = (CRC16.digest(), [0; 16]);
+    first_block.split_at_mut(16 - head.len()).1.copy_from_slice(head);
+    digest.update(&first_block);
+    blocks.iter().for_each(|block| digest.update(block));
     digest.finalize()
 }
 

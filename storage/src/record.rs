@@ -200,12 +200,14 @@ impl Record {
 
     /// A record that consists of one register row.
     pub fn from_register(version: Version, expiry: Option<UnixMillis>, value: Option<&[u8]>) -> Record {
-        let register = Some(Register { version, expiry, value, encoding: None });
-        RecordBuilder { register, ..RecordBuilder::default() }.build()
+        Register { version, expiry, value, encoding: None }.to_record()
     }
 
     /// A record that consists of `row` alone.
     pub fn from_row(row: &Row<'_>) -> Record {
+        if let Some(register) = Register::from_row(row) {
+            return register.to_record();
+        }
         let mut builder = RecordBuilder::default();
         builder.add(row);
         builder.build()
@@ -317,18 +319,29 @@ impl Record {
     }
 
     /// The newest register row, if there is one.
+    #[inline]
     pub fn register(&self) -> Option<Register<'_>> {
         let bytes = self.head();
-        let flags = *bytes.first()?;
-        if flags & REGISTER_FLAG == 0 {
-            return None;
-        }
+        let flags = *bytes.first().filter(|flags| *flags & REGISTER_FLAG != 0)?;
         let version = version_at(bytes, HEADER_BYTES)?;
         let expiry =
             if flags & EXPIRY_FLAG != 0 { Some(UnixMillis(u64_at(bytes, HEADER_BYTES + 16)?)) } else { None };
         let value = if flags & TOMBSTONE_FLAG != 0 { None } else { bytes.get(self.value_offset()?..) };
         let encoding = StringEncoding::from_code(flags >> ENCODING_SHIFT).flatten();
         Some(Register { version, expiry, value, encoding })
+    }
+
+    /// The value and expiry of a record that consists of one register row with a value. Most strings have such
+    /// a record, and can be read without the rules that combine several cells.
+    #[inline]
+    fn simple_string(&self) -> Option<(&[u8], Option<UnixMillis>)> {
+        match (self.head().split_first_chunk()?, &self.elements) {
+            ((&[REGISTER_FLAG, 0, 0], rest), None) => Some((rest.get(16..)?, None)),
+            ((&[flags, 0, 0], rest), None) if flags == REGISTER_FLAG | EXPIRY_FLAG => {
+                Some((rest.get(24..)?, Some(UnixMillis(u64_at(rest, 16)?))))
+            }
+            _ => None,
+        }
     }
 
     /// The version of the newest register row, or [`Version::ZERO`] if there is none. New counter rows use it

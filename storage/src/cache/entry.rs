@@ -62,7 +62,7 @@ pub(super) fn merge_into(
         if record.register().is_some_and(|old_register| !old_register.is_superseded_by(&new_register)) {
             return None;
         }
-        encode_row(row, scratch);
+        new_register.encode_as_record(scratch);
         let flush_version = visibility.flush_version(row.key.db);
         return Some(ExpiryTransition {
             before: Some(record.effective_expiry(flush_version)),
@@ -101,9 +101,14 @@ pub(super) fn put_entry_key(out: &mut Vec<u8>, key: KeyRef<'_>) {
     out.extend_from_slice(key.key);
 }
 
-/// Appends the record that consists of `row` alone. Does not allocate for a register row.
-pub(super) fn encode_row(row: &Row<'_>, out: &mut Vec<u8>) {
+/// Appends the head of the record that consists of `row` alone, and returns that record's elements.
+pub(super) fn encode_row(row: &Row<'_>, out: &mut Vec<u8>) -> Option<Arc<Collection>> {
+    if let Some(register) = Register::from_row(row) {
+        register.encode_as_record(out);
+        return None;
+    }
     let mut builder = RecordBuilder::default();
     builder.add(row);
     builder.encode_into(out);
+    builder.elements().map(|elements| Arc::new(Collection::from(elements)))
 }

@@ -13,6 +13,34 @@ use crate::row::{Body, Cell, Row, StringEncoding};
 use crate::version::Version;
 use crate::wire::put_version;
 
+impl Register<'_> {
+    /// The record that consists of this register alone.
+    pub(super) fn to_record(self) -> Record {
+        let mut out = Vec::with_capacity(HEADER_BYTES + 24 + self.value.map_or(0, <[u8]>::len));
+        self.encode_as_record(&mut out);
+        Record::from_bytes(Arc::from(out))
+    }
+
+    /// Appends the encoding of the record that consists of this register alone.
+    pub(crate) fn encode_as_record(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&[self.flags(), 0, 0]);
+        self.put_version_and_expiry(out);
+        out.extend_from_slice(self.value.unwrap_or_default());
+    }
+
+    fn flags(&self) -> u8 {
+        REGISTER_FLAG
+            | if self.value.is_none() { TOMBSTONE_FLAG } else { 0 }
+            | if self.expiry.is_some() { EXPIRY_FLAG } else { 0 }
+            | StringEncoding::code(self.encoding) << ENCODING_SHIFT
+    }
+
+    fn put_version_and_expiry(&self, out: &mut Vec<u8>) {
+        put_version(out, self.version);
+        self.expiry.inspect(|expiry| out.extend_from_slice(&expiry.0.to_le_bytes()));
+    }
+}
+
 /// Collects rows of one key, in any order, keeping the newest row of each cell.
 #[derive(Default)]
 pub struct RecordBuilder<'a> {
@@ -137,7 +165,9 @@ impl<'a> RecordBuilder<'a> {
 
     /// The collected elements that are newer than the register, if there are any.
     pub(crate) fn elements(&self) -> Option<Elements> {
-        Some(self.elements.newer_than(self.base()).end_bulk_load()).filter(|elements| !elements.is_empty())
+        let newer =
+            (!self.elements.is_empty()).then(|| self.elements.newer_than(self.base()).end_bulk_load());
+        newer.filter(|elements| !elements.is_empty())
     }
 
     /// Appends the encoding of all collected rows except the elements. Appends nothing if no rows other than
@@ -148,22 +178,12 @@ impl<'a> RecordBuilder<'a> {
         }
         let register = self.register_to_encode();
         let value = register.and_then(|r| r.value).unwrap_or_default();
-        let flags = register.map_or(0, |r| {
-            REGISTER_FLAG
-                | if r.value.is_none() { TOMBSTONE_FLAG } else { 0 }
-                | if r.expiry.is_some() { EXPIRY_FLAG } else { 0 }
-                | StringEncoding::code(r.encoding) << ENCODING_SHIFT
-        });
+        let flags = register.as_ref().map_or(0, Register::flags);
         let siblings = retained_cells(self.register, &self.siblings);
         out.push(if siblings.is_empty() { flags } else { flags | SIBLINGS_FLAG });
         let count = u16::try_from(self.counters.len()).unwrap_or(u16::MAX);
         out.extend_from_slice(&count.to_le_bytes());
-        if let Some(register) = register {
-            put_version(out, register.version);
-            if let Some(expiry) = register.expiry {
-                out.extend_from_slice(&expiry.0.to_le_bytes());
-            }
-        }
+        register.inspect(|register| register.put_version_and_expiry(out));
         for cell in &self.counters {
             out.extend_from_slice(&cell.actor.to_le_bytes());
             put_version(out, cell.version);

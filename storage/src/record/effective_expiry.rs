@@ -61,8 +61,13 @@ impl Record {
     /// The key's effective expiry: [`Record::view`] returns a value before that time, and `None` from then
     /// on. Cheap for keys without siblings.
     pub(crate) fn effective_expiry(&self, flush_version: Version) -> EffectiveExpiry {
-        let elements = self.elements().map(|elements| elements.borrow_newer_than(flush_version));
-        let collection = elements.filter(|elements| elements.kind().is_some());
+        if let Some((_, expiry)) = self.simple_string().filter(|_| self.base() > flush_version) {
+            return EffectiveExpiry::from_expiry(expiry);
+        }
+        if self.elements().is_some_and(|elements| !elements.is_newer_than(flush_version)) {
+            return self.clone().without_flushed_elements(flush_version).effective_expiry(flush_version);
+        }
+        let collection = self.elements().filter(|elements| elements.kind().is_some());
         // A key can have both a string and a collection. Clients then see only the string until it expires,
         // and the collection afterward. So the key exists until both have expired.
         self.effective_string_expiry(flush_version).max(
@@ -90,12 +95,12 @@ impl Record {
     /// causal context.
     fn effective_plain_expiry(&self, flush_version: Version) -> EffectiveExpiry {
         let register = self.register().filter(|register| register.version > flush_version);
-        let elements = self.elements().map(|elements| elements.borrow_newer_than(flush_version));
-        let elements = elements.as_deref();
+        let elements = self.elements();
+        debug_assert!(elements.is_none_or(|elements| elements.is_newer_than(flush_version)));
         let exists = register.is_some_and(|register| register.value.is_some())
             && !elements.is_some_and(Elements::is_rewritten)
             || elements.is_some_and(Elements::has_string)
-            || self.active_counters_above(flush_version).next().is_some();
+            || self.has_counters() && self.active_counters_above(flush_version).next().is_some();
         match elements.and_then(Elements::expiry_override) {
             _ if !exists => EffectiveExpiry::ABSENT,
             Some(expiry) => EffectiveExpiry::from_expiry(expiry),

@@ -19,13 +19,6 @@ impl Record {
         other: Option<&'a Elements>,
         key: KeyRef<'a>,
     ) -> impl Iterator<Item = Row<'a>> + 'a {
-        let register = self.register().filter(|r| r.version > Version::ZERO).map(|r| Row {
-            key,
-            cell: Cell::Register,
-            version: r.version,
-            expiry: r.expiry,
-            body: r.value.map_or(Body::Tombstone, |value| Body::string(value, r.encoding)),
-        });
         // Only a register row has an expiry.
         let row = move |cell, version, body| Row { key, cell, version, expiry: None, body };
         let counters = self.counters().map(move |CounterCell { actor, version, base, sum }| {
@@ -38,12 +31,25 @@ impl Record {
         let elements = elements.map(move |(id, version, content)| {
             row(Cell::Element { id }, version, content.map_or(Body::Tombstone, Body::Value))
         });
-        register.into_iter().chain(counters).chain(siblings).chain(elements)
+        self.register_row(key).into_iter().chain(counters).chain(siblings).chain(elements)
+    }
+
+    fn register_row<'a>(&'a self, key: KeyRef<'a>) -> Option<Row<'a>> {
+        self.register().filter(|r| r.version > Version::ZERO).map(|r| Row {
+            key,
+            cell: Cell::Register,
+            version: r.version,
+            expiry: r.expiry,
+            body: r.value.map_or(Body::Tombstone, |value| Body::string(value, r.encoding)),
+        })
     }
 
     /// Visits the same rows as [`Record::rows`], but combines all elements into a single [`Cell::Patch`] row,
     /// so that a store applies them atomically.
     pub fn for_each_row(&self, key: KeyRef<'_>, mut visit: impl FnMut(&Row<'_>)) {
+        if self.is_register_only() {
+            return self.register_row(key).iter().for_each(visit);
+        }
         self.rows(key)
             .take_while(|row| !matches!(row.cell, Cell::Element { .. }))
             .for_each(|row| visit(&row));

@@ -322,6 +322,9 @@ pub(super) fn retained_cells<'b>(
     register: Option<Register<'_>>,
     staged: &'b [StagedSiblingCell<'_>],
 ) -> Vec<SiblingCell<'b>> {
+    if staged.is_empty() {
+        return Vec::new();
+    }
     let base =
         staged.iter().map(|cell| cell.base).fold(register.map_or(Version::ZERO, |r| r.version), Version::max);
     let cells: Vec<SiblingCell<'b>> = staged

@@ -34,6 +34,9 @@ impl Record {
     /// The value that a client sees at `now`, or `None` if the key does not exist. If the key has several
     /// siblings, returns the newest.
     pub fn view(&self, now: UnixMillis) -> Option<ValueView<'_>> {
+        if let Some((value, expiry)) = self.simple_string() {
+            return expiry.is_none_or(|expiry| expiry > now).then_some(ValueView::Bytes(value));
+        }
         let string = if self.has_sibling_cells() {
             self.siblings(now).first().map(|sibling| sibling.value)
         } else {
@@ -64,6 +67,9 @@ impl Record {
     /// chunks into one buffer. Returns `None` if the key has no live string, or has siblings, counters or
     /// HyperLogLog updates (the elements that `PFADD` writes).
     pub fn text(&self, now: UnixMillis) -> Option<ChunkedString<'_>> {
+        if let Some((value, expiry)) = self.simple_string() {
+            return expiry.is_none_or(|expiry| expiry > now).then(|| ChunkedString::from(value));
+        }
         let has_counters_or_sketches = self.has_counters()
             || self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
         if self.has_sibling_cells() || has_counters_or_sketches || !self.has_string() || self.has_expired(now)
@@ -224,6 +230,9 @@ impl Record {
     /// The key's expiry, if it is live at `now` and has one. If the key has several siblings, returns the
     /// expiry of the newest.
     pub fn expiry(&self, now: UnixMillis) -> Option<UnixMillis> {
+        if let Some((_, expiry)) = self.simple_string() {
+            return expiry.filter(|expiry| *expiry > now);
+        }
         if self.collection_kind(now).is_some() {
             return self.elements().and_then(Elements::expiry);
         }
