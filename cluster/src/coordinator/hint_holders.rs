@@ -72,6 +72,20 @@ impl HintHolders {
 }
 
 impl CoordinatorState {
+    /// Whether a read of `key` would find one of `replicas` stale.
+    pub(crate) fn has_stale_replica(
+        &self,
+        replicas: &Replicas,
+        key: KeyRef<'_>,
+        quorum_mode: QuorumMode,
+    ) -> bool {
+        !self.peers.hint_holders.is_empty() && {
+            let mut replicas = *replicas;
+            self.add_hint_holders(&mut replicas, key, quorum_mode);
+            replicas.has_replicas_awaiting_hints()
+        }
+    }
+
     /// For a read of `key`, marks which of `replicas` are stale, and adds their hint holders to `replicas`.
     pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorum_mode: QuorumMode) {
         let hint_holders = &self.peers.hint_holders;
@@ -101,14 +115,9 @@ impl Coordinator {
     ) -> bool {
         let env = &self.env;
         let absent_members = env.ring.members().iter().filter(|&&member| !env.accepts_writes(member));
-        let has_stale_replica = |key| {
-            let mut replicas = env.replicas(key, quorum_mode);
-            env.add_hint_holders(&mut replicas, key, quorum_mode);
-            replicas.has_replicas_awaiting_hints()
-        };
         !env.peers.hint_holders.is_empty()
             && 2 * absent_members.count() < env.ring.replicas_per_slot()
-            && keys.any(has_stale_replica)
+            && keys.any(|key| env.has_stale_replica(&env.replicas(key, quorum_mode), key, quorum_mode))
     }
 
     /// Records the targets for which `hint_holder`, which may be this node, holds hints.

@@ -58,6 +58,9 @@ impl Coordinator {
     /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
     /// replica is alive and no fallback can be used, for example because `quorum_mode` is strict.
     pub fn primary_of(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Option<NodeId> {
+        if self.env.peers.are_all_writable {
+            return self.replicas_of(key).first().copied();
+        }
         self.env.replicas(key, quorum_mode).primary_candidates().next()
     }
 

@@ -16,6 +16,7 @@ use crate::level::QuorumStatus;
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
+use crate::ring::bit;
 use crate::time::MonoMicros;
 use crate::transaction::paxos::{Decision, PaxosRequest};
 
@@ -77,17 +78,12 @@ impl CommitOp {
             cx.env.cancel_intent(cx.shell, cx.now.mono, self.id);
         }
         let mut non_participants = BTreeSet::new();
-        for progress in &mut self.key_progress {
-            for (index, node) in progress
-                .replicas
-                .iter()
-                .filter(|&(_, node)| progress.participant_index(node).is_none())
-                .collect::<Vec<_>>()
-            {
-                if progress.replicas.has_live_contact(index) {
-                    non_participants.insert(node);
+        for KeyProgress { replicas, participant_mask, write_quorum, .. } in &mut self.key_progress {
+            for index in (0..replicas.len()).filter(|&index| *participant_mask & bit(index) == 0) {
+                if replicas.has_live_contact(index) {
+                    non_participants.insert(replicas.contact(index));
                 } else {
-                    progress.write_quorum.fail(index);
+                    write_quorum.fail(index);
                 }
             }
         }

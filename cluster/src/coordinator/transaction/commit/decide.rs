@@ -30,8 +30,9 @@ impl CommitOp {
         }
         self.phase = Phase::Preparing;
         for KeyProgress { replicas, participant_mask, .. } in &self.key_progress {
-            let nodes = replicas.iter().filter(|(index, _)| participant_mask & bit(*index) != 0);
-            self.participants.extend(nodes.map(|(_, node)| (node, ParticipantState::Preparing)));
+            for index in (0..replicas.len()).filter(|&index| participant_mask & bit(index) != 0) {
+                self.participants.entry(replicas.contact(index)).or_insert(ParticipantState::Preparing);
+            }
         }
         self.members = self.choose_members(cx);
         let (intent_without_parts, local_node) = (self.intent_without_parts(), cx.env.config.node);
@@ -129,11 +130,9 @@ impl CommitOp {
     pub(super) fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
         self.parts.iter().zip(&self.key_progress).any(|(part, progress)| {
-            let mut replicas = progress.replicas;
-            cx.env.add_hint_holders(&mut replicas, part.key(), self.levels.quorum_mode);
             read > Consistency::Quorum
                 || read > Consistency::One && !part.needs_validation
-                || replicas.has_replicas_awaiting_hints()
+                || cx.env.has_stale_replica(&progress.replicas, part.key(), self.levels.quorum_mode)
         })
     }
 
