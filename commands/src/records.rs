@@ -42,8 +42,8 @@ impl Records {
     }
 
     /// The record for each key argument, in argument order. A key that was named twice appears twice.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Record> {
-        self.record_indexes.iter().filter_map(|index| self.distinct_records.get(*index))
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Record> {
+        self.record_indexes.iter().map(|index| self.distinct_records.get(*index).expect("each key was read"))
     }
 
     /// The records without duplicates: one per distinct key.

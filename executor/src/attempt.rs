@@ -262,7 +262,12 @@ impl<S: Default> Attempt<S> {
         host: &impl AttemptHost<AttemptState = S>,
         keys: impl Iterator<Item = KeyRef<'_>>,
     ) {
-        let keys = Vec::from_iter(keys.filter(|key| self.write_set.borrow().get(*key).is_none()));
+        let keys = {
+            // `for_each` is much faster than `collect` on nested iterators.
+            let (mut unread_keys, write_set) = (Vec::new(), self.write_set.borrow());
+            keys.filter(|key| write_set.get(*key).is_none()).for_each(|key| unread_keys.push(key));
+            unread_keys
+        };
         self.write_set.borrow_mut().reserve(keys.len().min(RESERVED_KEYS_MAX));
         let mut missing_keys = Vec::new();
         for chunk in keys.chunks(PREFETCH_KEYS_MAX) {

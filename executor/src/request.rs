@@ -77,6 +77,9 @@ impl Transaction {
     pub fn push(&mut self, command: &'static CommandSpec, arguments: OwnedArgs) {
         let command_index = self.commands.len();
         for (argument_index, _) in command.keys(arguments.args()) {
+            if self.keys.len() == self.keys.inline_size() {
+                self.keys.reserve(arguments.len() - argument_index);
+            }
             let name = arguments.get(argument_index);
             // The commands of a short transaction usually all name the same key, so skip consecutive repeats.
             let previous = self.keys.last().filter(|previous| previous.command_index < command_index);

@@ -249,10 +249,12 @@ impl<H: Host> Executor<H> {
         entries: Vec<Entry<H>>,
     ) {
         let Some(host) = entries.first().map(|first| first.host.clone()) else { return };
-        let wanted_latches = entries.iter().flat_map(|entry| latches_of(&entry.request));
-        let own_latches = Vec::from_iter(
-            wanted_latches.filter(|latch| latches.try_insert(*latch, self.worker_index).is_ok()),
-        );
+        let mut own_latches = Vec::new();
+        entries
+            .iter()
+            .flat_map(|entry| latches_of(&entry.request))
+            .filter(|latch| latches.try_insert(*latch, self.worker_index).is_ok())
+            .for_each(|latch| own_latches.push(latch));
         let executor = Rc::clone(self);
         let latches_class = class.batching == Batching::ByReplicas
             && !class.is_read_only
@@ -293,11 +295,10 @@ impl<H: Host> Executor<H> {
         own_latches.iter().for_each(|latch| assert_eq!(latches.remove(latch), Some(self.worker_index)));
         drop(latches);
         let waiting = &mut *self.waiting.borrow_mut();
-        own_latches
-            .iter()
-            .filter_map(|latch| waiting.remove(latch))
-            .flatten()
-            .for_each(|entry| self.enqueue(entry));
+        if !waiting.is_empty() {
+            let entries = own_latches.iter().filter_map(|latch| waiting.remove(latch)).flatten();
+            entries.for_each(|entry| self.enqueue(entry));
+        }
     }
 
     /// Runs a batch. Each of its requests is finished, queued again, or returned with the node to move it to.

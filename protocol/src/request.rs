@@ -65,7 +65,14 @@ impl<'a> Args<'a> {
 
     /// A copy that outlives the read buffer.
     pub fn to_owned(&self) -> OwnedArgs {
-        OwnedArgs::from_slices(self.iter())
+        // The arguments lie in one buffer, in order. Copying them together with the few bytes between them is
+        // faster than copying each.
+        let (Some(first), Some(last)) = (self.spans.first(), self.spans.last()) else {
+            return OwnedArgs::default();
+        };
+        let shift = |span: &Span| Span { start: span.start - first.start, end: span.end - first.start };
+        let bytes = self.slice(Span { start: first.start, end: last.end }).to_vec();
+        OwnedArgs { bytes, spans: self.spans.iter().map(shift).collect() }
     }
 
     /// The total size of all arguments, in bytes.
@@ -140,10 +147,16 @@ impl FusedIterator for ArgsIter<'_> {}
 /// let owned: gyre_protocol::OwnedArgs = ["SET", "key", "value"].into_iter().collect();
 /// assert_eq!(owned.args().arg(1), b"key");
 /// ```
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, Eq)]
 pub struct OwnedArgs {
     bytes: Vec<u8>,
     spans: Vec<Span>,
+}
+
+impl PartialEq for OwnedArgs {
+    fn eq(&self, other: &OwnedArgs) -> bool {
+        self.from(0).eq(other.from(0))
+    }
 }
 
 impl OwnedArgs {
