@@ -1,5 +1,6 @@
 //! BITFIELD: integers of up to 64 bits, at any bit offset in a string.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use gyre_protocol::Reply;
@@ -166,23 +167,32 @@ pub(super) fn decode_subcommands(bytes: &[u8]) -> Option<Vec<BitSubcommand>> {
 
 /// Runs BITFIELD. The string is padded with zeros until it contains the field of every `SET` and `INCRBY`
 /// subcommand, even of a subcommand that then fails because of an overflow.
-pub(super) fn run(string: &StringEditor<'_>, subcommands: &[BitSubcommand]) -> Result<RmwEffect, RmwError> {
+pub(super) fn run(string: StringEditor<'_>, subcommands: &[BitSubcommand]) -> Result<RmwEffect, RmwError> {
     let writing_subcommands = subcommands.iter().filter(|subcommand| subcommand.action != BitAction::Get);
     let length_min = writing_subcommands.map(|subcommand| subcommand.field.byte_range().1).max().unwrap_or(0);
     check_length(length_min, STRING_BYTES_MAX)?;
     let length = length_min.max(string.len());
     let ranges = subcommands.iter().map(|subcommand| subcommand.field.byte_range());
     let ranges: Vec<_> = ranges.map(|(start, end)| start.min(length)..end.min(length)).collect();
-    let (row, replies) = string.edit_ranges(&ranges, |bytes, locate| {
+    let has_changed_field = Cell::new(false);
+    let run_all = |bytes: &mut [u8], locate: &dyn Fn(usize) -> usize| {
         let run = |(subcommand, range): (&BitSubcommand, &Range<usize>)| {
             // Only a `GET` can refer to a field beyond the end of the padded string. Such a field reads as 0.
             let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
             let field =
                 BitField { offset: start as u64 * 8 + subcommand.field.offset % 8, ..subcommand.field };
-            BitSubcommand { field, ..*subcommand }.run(bytes).map_or(Reply::Null, Reply::Integer)
+            let old = field.get(bytes);
+            let result = BitSubcommand { field, ..*subcommand }.run(bytes);
+            has_changed_field.update(|has_changed| has_changed || field.get(bytes) != old);
+            result.map_or(Reply::Null, Reply::Integer)
         };
         subcommands.iter().zip(&ranges).map(run).collect()
-    });
+    };
+    let (row, replies) = match string.edit_ranges(&ranges, run_all) {
+        // As in Redis, the command counts as a write even if a later subcommand has undone the change.
+        (None, _) if has_changed_field.get() => string.always_writing().edit_ranges(&ranges, run_all),
+        result => result,
+    };
     let reply = RmwReply::Replies(vec![Ok(Reply::Array(replies))]);
     Ok(RmwEffect { row, reply, sibling_count_alert: None })
 }

@@ -489,10 +489,12 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
         }
         Rmw::SetBit { offset, bit } => edit::set_bit(&editor(), offset, bit),
         Rmw::BitField { subcommands } => {
-            bitfield::run(&editor(), &bitfield::decode_subcommands(subcommands).unwrap_or_default())
+            bitfield::run(editor(), &bitfield::decode_subcommands(subcommands).unwrap_or_default())
         }
         Rmw::Set { value, encoding, condition, expiry, get } => {
-            Ok(set::set(live_value().as_ref(), now, (value, encoding), condition, expiry, get))
+            let needs_old_value = get || condition != SetCondition::Always || expiry == ExpiryChange::Keep;
+            let old_value = needs_old_value.then(live_value).flatten();
+            Ok(set::set(old_value.as_ref(), now, (value, encoding), condition, expiry, get))
         }
         Rmw::SetIfVersion { version, value, expiry } => {
             let is_unchanged = live_value().is_some() && record.newest_version() <= version;

@@ -273,6 +273,10 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
     let read = encode_subcommands(&[(BitAction::Get, 6, 0)]);
     let effect = run(Rmw::BitField { subcommands: &read }, &record);
     assert_eq!(effect, RmwEffect::reply_only(replies(vec![Reply::Integer(4)])));
+    let [unchanged, undone] =
+        [4, 5].map(|value| encode_subcommands(&[(BitAction::Set, 6, value), (BitAction::Set, 6, 4)]));
+    assert_eq!(run(Rmw::BitField { subcommands: &unchanged }, &record).row, None);
+    assert!(run(Rmw::BitField { subcommands: &undone }, &record).row.is_some());
     let out_of_range = encode_subcommands(&[(BitAction::Set, STRING_BYTES_MAX * 8 - 3, 1)]);
     let rejected = apply(&Rmw::BitField { subcommands: &out_of_range }, &Record::ABSENT, NOW, ACTOR);
     assert_eq!(rejected, Err(RmwError::StringTooLong));
