@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::Buf;
 use gyre_commands::args::is_keyword;
 use gyre_commands::{CommandSpec, ServerCommand};
 use gyre_protocol::Args;
@@ -121,13 +121,15 @@ impl LoggedArguments {
 }
 
 /// Appends the encoding of [`LoggedArguments`] to `out`.
-fn encode_arguments(out: &mut impl BufMut, command: &CommandSpec, args: Args<'_>) {
+fn encode_arguments(out: &mut Vec<u8>, command: &CommandSpec, args: Args<'_>) {
     let retained_count = if args.len() > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { args.len() };
-    out.put_u64_le(args.len() as u64);
+    let server_command = command.server_command();
+    out.extend_from_slice(&(args.len() as u64).to_le_bytes());
     for (index, argument) in args.iter().take(retained_count).enumerate() {
-        let argument = if is_credential(command, args, index) { REDACTED } else { argument };
-        out.put_u64_le(argument.len() as u64);
-        out.put_slice(prefix_of(argument));
+        let is_redacted = server_command.is_some_and(|command| is_credential(command, args, index));
+        let argument = if is_redacted { REDACTED } else { argument };
+        out.extend_from_slice(&(argument.len() as u64).to_le_bytes());
+        out.extend_from_slice(prefix_of(argument));
     }
 }
 
@@ -139,7 +141,9 @@ fn encode_arguments(out: &mut impl BufMut, command: &CommandSpec, args: Args<'_>
 pub struct ArgumentQueue {
     /// The sequence number of each command, and how many bytes of `encoded` belong to it.
     commands: VecDeque<(u32, usize)>,
-    encoded: BytesMut,
+    /// The encodings of `commands`, after `discarded_bytes` that are no longer needed.
+    encoded: Vec<u8>,
+    discarded_bytes: usize,
 }
 
 impl ArgumentQueue {
@@ -152,7 +156,7 @@ impl ArgumentQueue {
 
     /// The arguments of each command that is queued under `sequence`.
     pub fn get(&self, sequence: u32) -> impl Iterator<Item = LoggedArguments> {
-        let mut remaining = &self.encoded[..];
+        let (_, mut remaining) = self.encoded.split_at(self.discarded_bytes);
         self.commands
             .iter()
             .map_while(move |&(queued, bytes)| Some((queued, remaining.split_off(..bytes)?)))
@@ -164,11 +168,14 @@ impl ArgumentQueue {
     /// Removes the oldest commands, up to the first whose sequence number satisfies `is_needed`.
     pub fn discard_until(&mut self, is_needed: impl Fn(u32) -> bool) {
         while let Some((_, bytes)) = self.commands.pop_front_if(|(sequence, _)| !is_needed(*sequence)) {
-            self.encoded.advance(bytes);
+            self.discarded_bytes += bytes;
         }
-        // Unlike `capacity`, `try_reclaim` also counts the part of the buffer that has been consumed.
-        if self.commands.is_empty() && self.encoded.try_reclaim(IDLE_QUEUE_BYTES_MAX) {
+        if self.commands.is_empty() && self.encoded.capacity() >= IDLE_QUEUE_BYTES_MAX {
             *self = ArgumentQueue::default();
+        } else if self.commands.is_empty()
+            || self.discarded_bytes >= IDLE_QUEUE_BYTES_MAX.max(self.encoded.len() / 2)
+        {
+            self.encoded.drain(..std::mem::take(&mut self.discarded_bytes));
         }
     }
 }
@@ -180,14 +187,14 @@ fn prefix_of(argument: &[u8]) -> &[u8] {
 
 /// Whether the argument at `index` is a credential in AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
 #[inline]
-fn is_credential(command: &CommandSpec, args: Args<'_>, index: usize) -> bool {
+fn is_credential(command: ServerCommand, args: Args<'_>, index: usize) -> bool {
     let argument_is = |index: usize, name: &str| is_keyword(args.arg(index), name);
     let follows = |names: &[&str]| index > 0 && names.iter().any(|name| argument_is(index - 1, name));
-    match command.server_command() {
-        Some(ServerCommand::Auth) => index > 0,
-        Some(ServerCommand::Hello) => follows(&["auth"]) || index > 1 && argument_is(index - 2, "auth"),
-        Some(ServerCommand::AclSetuser) => index > 1,
-        Some(ServerCommand::ConfigSet) => {
+    match command {
+        ServerCommand::Auth => index > 0,
+        ServerCommand::Hello => follows(&["auth"]) || index > 1 && argument_is(index - 2, "auth"),
+        ServerCommand::AclSetuser => index > 1,
+        ServerCommand::ConfigSet => {
             index % 2 == 1
                 && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
         }
@@ -286,7 +293,18 @@ mod tests {
         let (mut queue, (command, arguments)) = (ArgumentQueue::default(), parse("get k"));
         (0..10_000).for_each(|sequence| queue.push(sequence, command, arguments.args()));
         queue.discard_until(|_| false);
-        assert!(!queue.encoded.try_reclaim(1));
+        assert_eq!(queue.encoded.capacity(), 0);
+    }
+
+    #[test]
+    fn a_queue_that_never_becomes_empty_uses_bounded_memory() {
+        let (mut queue, (command, arguments)) = (ArgumentQueue::default(), parse("get k"));
+        for sequence in 0..100_000 {
+            queue.push(sequence, command, arguments.args());
+            queue.discard_until(|queued| queued + 3 > sequence);
+            assert!(queue.get(sequence).eq([shorten("get k")]));
+        }
+        assert!(queue.encoded.capacity() <= 4 * IDLE_QUEUE_BYTES_MAX);
     }
 
     #[test]

@@ -141,6 +141,18 @@ fn the_slow_log_shows_the_arguments_of_every_kind_of_command() {
 }
 
 #[test]
+fn the_slow_log_shows_the_commands_that_a_script_calls() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    client.run("CONFIG SET slowlog-log-slower-than 0");
+    client.run("EVAL redis.call('incrby',KEYS[1],7) 1 counter");
+    let arguments_of =
+        |entry: Reply| Vec::from_iter(entry.array().remove(3).array().into_iter().map(Reply::text));
+    let logged = Vec::from_iter(client.run("SLOWLOG GET 100").array().into_iter().map(arguments_of));
+    assert!(logged.iter().any(|arguments| arguments == &["incrby", "counter", "7"]), "{logged:?}");
+}
+
+#[test]
 fn every_kind_of_command_counts_its_errors() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);

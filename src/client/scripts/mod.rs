@@ -13,7 +13,8 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use gyre_commands::{CommandError, Flags, Handler, Traits, table};
+use gyre_cluster::time::MonoMicros;
+use gyre_commands::{CommandError, CommandSpec, Flags, Handler, Traits, table};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_scripting::{ACL_CHECK_COMMAND, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
 use gyre_storage::KeyRef;
@@ -24,6 +25,7 @@ use crate::client::acl::CommandOrigin;
 use crate::client::context::RunCommand;
 use crate::client::databases::FUNCTIONS_DB;
 use crate::client::script_state::{Libraries, LoadedLibrary};
+use crate::client::slowlog::{self, LoggedArguments};
 use crate::client::state::CommandContext;
 
 pub use self::requests::ScriptRequest;
@@ -159,12 +161,37 @@ async fn call_command(
         return Reply::error(MAX_DATA_EXCEEDED);
     }
     has_written.set(has_written.get() || command.flags.contains(Flags::WRITE));
+    let started_at = cx.worker().now().mono;
     let reply = cx.run_command(command, &arguments).await;
+    log_if_slow(cx, command, &arguments, started_at);
     // As in Redis, a `SELECT` is reported with the database that it has selected.
     if !command.flags.contains(Flags::ADMIN) {
         cx.shared().monitors.report_script_call(cx.node(), cx.db(), command, arguments.args());
     }
     reply
+}
+
+/// Adds a command that a script has called to the slow log of this node, if it was slow. The client's address is
+/// known only if the script runs on the client's worker.
+fn log_if_slow(cx: &CommandContext, command: &CommandSpec, arguments: &OwnedArgs, started_at: MonoMicros) {
+    let (config, now) = (cx.node().config.load(), cx.worker().now());
+    let duration_us = now.mono.micros_since(started_at);
+    if slowlog::is_slow(&config, duration_us) {
+        let client = cx.connection().map(|connection| {
+            let session = connection.session.borrow();
+            (session.entry.address, session.settings.name.clone())
+        });
+        let (address, name) = client.unwrap_or_else(|| (([0; 4], 0).into(), Vec::new()));
+        let (arguments, unix_seconds) = (LoggedArguments::new(command, arguments.args()), now.wall.0 / 1_000);
+        cx.shared().slowlog.record(
+            config.slowlog_max_len,
+            duration_us,
+            unix_seconds,
+            arguments,
+            address,
+            &name,
+        );
+    }
 }
 
 /// The current function libraries. A library is loaded again only if its source has changed.
