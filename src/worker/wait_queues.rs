@@ -3,7 +3,8 @@
 //!
 //! A waiter is either a *consumer* or a *stream reader*. A consumer, such as a client in `BLPOP`, removes the
 //! data that it finds. A stream reader, such as a client in `XREAD`, leaves the data in place. All stream
-//! readers are woken together, but consumers are woken one at a time.
+//! readers are woken together, but consumers are woken one at a time. Stream readers are also woken if their
+//! stream is deleted or overwritten, because that ends an `XREADGROUP` with an error.
 //!
 //! A woken consumer keeps its queue position while it retries its command. The next consumer is woken when
 //! the key changes (for example, by the first consumer's pop) or when the first consumer leaves the queue. If
@@ -33,6 +34,11 @@ impl WaitCondition {
     fn is_met_by(self, record: &Record, now: UnixMillis) -> bool {
         record.collection_kind(now) == Some(self.kind)
             && self.last_seen_entry.is_none_or(|last_seen_entry| last_seen_entry != newest_entry(record))
+    }
+
+    /// Whether this is the condition of a stream reader, and `record` is not a stream.
+    fn has_lost_stream(self, record: &Record, now: UnixMillis) -> bool {
+        self.last_seen_entry.is_some() && record.collection_kind(now) != Some(self.kind)
     }
 }
 
@@ -176,12 +182,15 @@ impl WaitQueue {
         let record = store.try_read(KeyRef::new(first_waiter.db, &first_waiter.key)).ok().flatten();
         let digest = record.as_ref().map(Record::digest);
         let is_empty = record.as_ref().is_some_and(|record| record.collection_kind(now).is_none());
-        if is_empty || self.woken_consumer.is_some_and(|(_, previous_digest)| previous_digest == digest) {
+        if is_empty && first_waiter.condition.last_seen_entry.is_none()
+            || self.woken_consumer.is_some_and(|(_, previous_digest)| previous_digest == digest)
+        {
             return;
         }
         for (position, Waiter { condition, wake_sender, .. }) in &mut self.waiters {
-            if record.as_ref().is_none_or(|record| condition.is_met_by(record, now))
-                && let Some(wake_sender) = wake_sender.take()
+            if record.as_ref().is_none_or(|record| {
+                condition.is_met_by(record, now) || condition.has_lost_stream(record, now)
+            }) && let Some(wake_sender) = wake_sender.take()
             {
                 let _ = wake_sender.send(());
                 if condition.last_seen_entry.is_none() {
@@ -235,8 +244,16 @@ mod tests {
         patch.put(ElementId { kind, raw: hlc.into() }, b"", b"x");
         let (key, patch) = (KeyRef::new(0, key), patch.into_bytes());
         let version = Version { hlc: Hlc(hlc), node: 1 };
+        commit(
+            queues,
+            store,
+            &Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) },
+        );
+    }
+
+    fn commit(queues: &WaitQueues, store: &Store, row: &Row<'_>) {
         let mut batch = store.batch();
-        batch.push(&Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
+        batch.push(row);
         let keys_with_waiters = queues.keys_with_waiters(batch.key_hashes());
         store.commit(&mut batch).unwrap();
         queues.wake_after_commit(store, NOW, keys_with_waiters);
@@ -244,6 +261,24 @@ mod tests {
 
     fn is_woken(waiter: &WaitQueueEntry<'_>) -> bool {
         !waiter.wakeup.is_empty()
+    }
+
+    #[test]
+    fn a_stream_reader_is_woken_when_its_stream_is_deleted() {
+        let (queues, store, key) = (WaitQueues::default(), Store::in_memory(), KeyRef::new(0, b"k"));
+        push(&queues, &store, 1, key.key, ElementKind::Stream);
+        let condition = WaitCondition { kind: ElementKind::Stream, last_seen_entry: Some(0) };
+        let reader = queues.join(&store, NOW, key, condition, Hlc(1));
+        assert!(!is_woken(&reader));
+        let version = Version { hlc: Hlc(2), node: 1 };
+        commit(
+            &queues,
+            &store,
+            &Row { key, cell: Cell::Register, version, expiry: None, body: Body::Tombstone },
+        );
+        assert!(is_woken(&reader));
+        drop(reader);
+        assert!(!is_woken(&queues.join(&store, NOW, key, condition, Hlc(1))), "a retry must be able to wait");
     }
 
     #[test]
