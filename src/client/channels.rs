@@ -150,12 +150,14 @@ fn replica_to_query(worker: &Rc<Worker>, shared: &SharedState, name: &[u8]) -> O
 }
 
 /// Publishes a message if that is possible without waiting, and returns the number of its recipients.
-/// Otherwise returns `None`, and the caller must use [`Publisher::publish`].
+/// Otherwise returns `None`, and the caller must use [`Publisher::publish`]. The message had reached this node by
+/// `received_at`.
 pub fn try_publish(
     tick: &mut Tick<'_>,
     shared: &Arc<SharedState>,
     (kind, channel): (SubscriptionKind, &[u8]),
     message: &[u8],
+    received_at: MonoMicros,
 ) -> Option<u64> {
     let has_capacity =
         !shared.delivery_queues.is_congested() && tick.shell.outboxes.has_capacity(tick.now.mono, true);
@@ -170,6 +172,9 @@ pub fn try_publish(
     let Recipients { recipient_count: client_count, nodes, local_groups } =
         channels.recipients(kind, channel);
     drop(channels);
+    if client_count == 0 && shared.queued_subscriptions.may_have_unread_input(tick.node, received_at) {
+        return None;
+    }
     queue_for_local_subscribers(tick.worker, shared, local_groups, (kind, channel), message);
     send_one_way(tick, shared, &nodes, &PubSubMessage::Deliver { kind, channel, payload: message });
     Some(client_count as u64)

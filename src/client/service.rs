@@ -405,7 +405,7 @@ async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: Strea
             }
             Ok(bytes) => {
                 connections.metrics.add_bytes_in(bytes);
-                connection.session.borrow_mut().pipeline.on_input();
+                connection.session.borrow_mut().on_input();
                 connections.process_requests(&worker, &connection);
             }
             Err(_) => connection.close(),

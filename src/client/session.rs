@@ -109,6 +109,7 @@ impl Session {
         self.parser = parser;
         self.buffer = buffer;
         self.release_input(tick.now.mono);
+        self.report_queued_subscription(tick.now.mono);
         // Start the read-modify-writes and transactions that the loop has collected for batching.
         self.submit_chains(tick);
         self.submit_transactions();
@@ -258,9 +259,12 @@ impl Session {
         kind: SubscriptionKind,
         tick: &mut Tick<'_>,
     ) -> Dispatch {
+        let (shared, now) = (&self.connections.shared, tick.now.mono);
+        let received_at = *self.first_publish_at.get_or_insert(now);
         if self.pipeline.in_flight() == 0
+            && !shared.queued_subscriptions.must_wait(self.settings.id, now, now)
             && let Some(count) =
-                channels::try_publish(tick, &self.connections.shared, (kind, args.arg(1)), args.arg(2))
+                channels::try_publish(tick, shared, (kind, args.arg(1)), args.arg(2), received_at)
         {
             return self.reply_now(command, args, &gyre_commands::args::number(count), tick);
         }

@@ -2,6 +2,7 @@
 
 pub mod deliveries;
 pub mod monitors;
+pub mod queued_subscriptions;
 pub mod read_ahead;
 
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::client::registry::ClientRegistry;
 use crate::client::script_state::Scripts;
 use crate::client::shared::deliveries::DeliveryQueues;
 use crate::client::shared::monitors::Monitors;
+use crate::client::shared::queued_subscriptions::QueuedSubscriptions;
 use crate::client::shared::read_ahead::ReadAheadCache;
 use crate::client::slowlog::SlowLog;
 use crate::worker::clients::ClientPermits;
@@ -57,6 +59,7 @@ pub struct SharedState {
     pub invalidation_barrier: Mutex<InvalidationBarrier>,
     /// Pub/sub subscriptions.
     pub pubsub: Mutex<PubSubRouter>,
+    pub queued_subscriptions: QueuedSubscriptions,
     /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
@@ -95,6 +98,7 @@ impl SharedState {
             tracking_table: Mutex::default(),
             invalidation_barrier: Mutex::default(),
             pubsub: Mutex::default(),
+            queued_subscriptions: QueuedSubscriptions::default(),
             delivery_queues: DeliveryQueues::new(worker_count),
             scripts: Scripts::default(),
             key_latches: Arc::default(),

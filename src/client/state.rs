@@ -133,6 +133,11 @@ pub struct Session {
     pub(super) waiting_for: Option<WaitingFor>,
     /// The sequence number of the latest `CLIENT TRACKING` or command that changes subscriptions.
     pub(super) last_subscription_change: Option<u32>,
+    /// Whether `buffer` holds a [queued subscription](crate::client::shared::queued_subscriptions). `None` if it
+    /// has not been searched for one since input last arrived.
+    pub(super) has_queued_subscription: Option<bool>,
+    /// When the session first dispatched a `PUBLISH` since input last arrived.
+    pub(super) first_publish_at: Option<MonoMicros>,
     /// The read-modify-writes that later requests in the read buffer may still join.
     pub(super) open_chains: Vec<OpenChain>,
     /// The transactions that later requests in the read buffer may still join.
@@ -192,6 +197,8 @@ impl Session {
             large_request: None,
             waiting_for: None,
             last_subscription_change: None,
+            has_queued_subscription: None,
+            first_publish_at: None,
             open_chains: Vec::new(),
             open_request: None,
             prefetched_requests: 0,

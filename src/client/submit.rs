@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
+use gyre_commands::Traits;
 use gyre_executor::{Request, Transaction, TransactionFlags};
 use gyre_protocol::Reply;
 
@@ -20,6 +21,9 @@ const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Whenever some have finished, invalidates their changed keys in the caches of this node's clients, and then
 /// calls `deliver` with their indexes in `request` and their replies.
 pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncFn(&[usize], Vec<Reply>)) {
+    if may_publish(cx, request) {
+        cx.shared().queued_subscriptions.wait(cx.client_id, || cx.worker().now().mono).await;
+    }
     let deliver = async |indexes: &[usize], replies| {
         cx.invalidate_changed_keys().await;
         deliver(indexes, replies).await;
@@ -29,6 +33,16 @@ pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncF
         () = cx.connections().executor.submit(cx, request, deliver) => {}
         never = stop_when_abandoned(cx, request) => match never {},
     }
+}
+
+/// Whether `request` may publish messages or keyspace events.
+fn may_publish(cx: &CommandContext, request: &Request) -> bool {
+    let enabled_events = cx.node().config.load().notify_keyspace_events;
+    request.transactions.iter().flat_map(|transaction| transaction.commands()).any(|(command, _)| {
+        command.runs_script()
+            || command.has(Traits::PUBLISHES)
+            || command.enabled_events(enabled_events).is_some()
+    })
 }
 
 /// Runs one `transaction` for the client of `cx`, and returns its reply.

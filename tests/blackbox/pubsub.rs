@@ -406,16 +406,51 @@ fn every_expired_key_causes_a_notification_even_if_the_expiry_sweeper_rarely_run
 #[test]
 fn publish_counts_a_subscriber_whose_subscribe_arrived_immediately_before() {
     let cluster = Cluster::start_with(1, &["--workers", "1"]);
-    for round in 0..10 {
+    // In the last three pipelines, `SUBSCRIBE` is queued behind a command that cannot complete at once.
+    let pipelines = ["", "SET a 1\r\nGET a\r\n", "MSET a 1 b 2\r\n", "MULTI\r\nINCR a\r\nEXEC\r\nPING\r\n"];
+    for (round, earlier_commands) in pipelines.iter().cycle().take(12).enumerate() {
         let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
         publisher.run("PING");
         subscriber.run("PING");
         // The node reads both requests in the same iteration of its event loop.
         cluster.nodes[0].freeze_and_wait();
-        subscriber.send_raw(format!("SUBSCRIBE c{round}\r\n").as_bytes()).unwrap();
+        subscriber.send_raw(format!("{earlier_commands}SUBSCRIBE c{round}\r\n").as_bytes()).unwrap();
         publisher.send_raw(format!("PUBLISH c{round} first\r\n").as_bytes()).unwrap();
         cluster.nodes[0].thaw();
-        assert_eq!(publisher.receive().unwrap(), Reply::Integer(1));
+        assert_eq!(publisher.receive().unwrap(), Reply::Integer(1), "after {earlier_commands:?}");
+    }
+}
+
+#[test]
+fn publish_counts_a_first_subscriber_that_another_worker_serves() {
+    let cluster = Cluster::start_with(1, &["--workers", "4"]);
+    let mut publisher = cluster.client(0);
+    for round in 0..200 {
+        let mut subscriber = cluster.client(0);
+        subscriber.run("PING");
+        subscriber.send_raw(format!("SUBSCRIBE c{round}\r\n").as_bytes()).unwrap();
+        assert_eq!(publisher.run(&format!("PUBLISH c{round} first")), Reply::Integer(1), "round {round}");
+    }
+}
+
+#[test]
+fn transactions_scripts_and_events_wait_for_a_subscribe_that_is_queued_behind_a_transaction() {
+    let cluster = Cluster::start_with(1, &["--workers", "1", "--notify-keyspace-events", "El"]);
+    let script = "EVAL redis.call('publish',ARGV[1],'m') 0 __keyevent@0__:lpush\r\n";
+    for commands in ["MULTI\r\nPUBLISH __keyevent@0__:lpush m\r\nEXEC\r\n", script, "LPUSH m a\r\n"] {
+        let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
+        publisher.run("PING");
+        subscriber.run("PING");
+        cluster.nodes[0].freeze_and_wait();
+        // Each `MSET` waits for the `GET` before it, so `SUBSCRIBE` is queued for several commits.
+        let earlier_commands = "MSET a 1 b 2\r\nGET a\r\n".repeat(3);
+        subscriber
+            .send_raw(format!("{earlier_commands}SUBSCRIBE __keyevent@0__:lpush\r\n").as_bytes())
+            .unwrap();
+        publisher.send_raw(commands.as_bytes()).unwrap();
+        cluster.nodes[0].thaw();
+        (0..7).for_each(|_| drop(subscriber.receive().unwrap()));
+        assert_eq!(next_message(&mut subscriber)[2], Reply::bulk("m"), "{commands}");
     }
 }
 

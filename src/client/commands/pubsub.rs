@@ -110,6 +110,13 @@ pub async fn publish(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKi
         transaction.state.queue_message(cx, kind, args.get(1), args.get(2));
         return Ok(number(channels::recipient_count(cx.worker(), cx.shared(), kind, args.get(1)).await));
     }
+    let queued = &cx.shared().queued_subscriptions;
+    if cx.node().client_worker_count() > 1
+        && cx.shared().pubsub.lock().recipients(kind, args.get(1)).recipient_count == 0
+    {
+        queued.wait_for_unread_input(cx.node()).await;
+    }
+    queued.wait(cx.client_id, || cx.worker().now().mono).await;
     let subscriber_count =
         channels::Publisher::new(cx.worker(), cx.shared()).publish((kind, args.get(1)), args.get(2)).await?;
     Ok(number(subscriber_count))

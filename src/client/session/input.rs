@@ -6,7 +6,8 @@ use gyre_commands::footprint::{OUT_OF_MEMORY, resize_reservation};
 use gyre_protocol::{BudgetExhausted, Limits};
 
 use crate::client::settings::AuthState;
-use crate::client::state::Session;
+use crate::client::shared::queued_subscriptions::has_subscribe_command;
+use crate::client::state::{Session, WaitingFor};
 use crate::config::Config;
 
 /// The minimum free buffer space for a read.
@@ -42,6 +43,31 @@ impl Session {
             buffer.reserve(needed_free_bytes);
         }
         Ok(())
+    }
+
+    /// Called when more requests have arrived.
+    pub(in crate::client) fn on_input(&mut self) {
+        self.pipeline.on_input();
+        self.first_publish_at = None;
+        self.has_queued_subscription.take_if(|has_subscription| !*has_subscription);
+    }
+
+    /// Tells publishers whether a subscription in the read buffer is waiting for earlier commands.
+    pub(super) fn report_queued_subscription(&mut self, now: MonoMicros) {
+        let (queued, client_id) = (&self.connections.shared.queued_subscriptions, self.settings.id);
+        match (self.waiting_for, self.has_queued_subscription) {
+            (Some(WaitingFor::Commands), None) => {
+                self.has_queued_subscription = Some(has_subscribe_command(&self.buffer));
+                if self.has_queued_subscription == Some(true) {
+                    queued.insert(client_id, now);
+                }
+            }
+            (None, Some(true)) => {
+                queued.remove(client_id);
+                self.has_queued_subscription = None;
+            }
+            _ => {}
+        }
     }
 
     /// Releases the share of the memory budget that was reserved for requests that have now started.

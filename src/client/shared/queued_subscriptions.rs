@@ -1,0 +1,134 @@
+//! Orders pub/sub messages after the subscriptions that this node has received, but has not applied yet.
+//!
+//! Redis runs all commands of a pipeline as soon as they arrive, and some clients therefore publish on one
+//! connection without waiting for the reply to `SUBSCRIBE` on another. In Gyre, that `SUBSCRIBE` may be *queued*
+//! behind earlier commands of its pipeline, which wait for other nodes or for the disk.
+//! Or it may still be in a socket that another worker has yet to read.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use gyre_cluster::time::MonoMicros;
+use memchr::memmem;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use crate::worker::node::Node;
+
+/// A queued subscription delays messages for at most this long, so that one slow client cannot stall all
+/// publishers.
+const DELAY_MAX: Duration = Duration::from_millis(250);
+/// The interval at which a waiting publisher checks the queued subscriptions again.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// What a node knows about the subscriptions that it has yet to apply.
+#[derive(Default)]
+pub struct QueuedSubscriptions {
+    /// The clients that have a queued subscription, each with the time of its arrival.
+    clients: Mutex<HashMap<u64, MonoMicros>>,
+    /// All workers have polled their sockets since this time, in monotonic microseconds.
+    polled_since_us: AtomicU64,
+    /// Held while the workers poll their sockets, so that concurrent publishers share the next round.
+    poll_lock: tokio::sync::Mutex<()>,
+}
+
+/// Whether the unparsed requests in `input` seem to include `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`. A false
+/// positive only delays messages.
+pub fn has_subscribe_command(input: &[u8]) -> bool {
+    [b"SUBSCRIBE", b"subscribe"].iter().any(|name| {
+        memmem::find_iter(input, name).any(|offset| {
+            let (before, _) = input.split_at(offset);
+            let before = before.strip_suffix(b"\n").or_else(|| before.split_last()?.1.strip_suffix(b"\n"));
+            offset <= 1 || before.is_some()
+        })
+    })
+}
+
+impl QueuedSubscriptions {
+    /// Whether another worker of `node` may have unread input that had arrived by `time`.
+    pub fn may_have_unread_input(&self, node: &Node, time: MonoMicros) -> bool {
+        node.client_worker_count() > 1 && self.polled_since_us.load(Ordering::Acquire) <= time.0
+    }
+
+    /// Waits until all workers of `node` have read the input that has arrived by now. This wakes every worker, so
+    /// it is done only for a message that would otherwise reach no subscriber.
+    pub async fn wait_for_unread_input(&self, node: &Node) {
+        let called_at = node.now().mono;
+        let _guard = self.poll_lock.lock().await;
+        if !self.may_have_unread_input(node, called_at) {
+            return;
+        }
+        let (started_at, (sender, mut receiver)) = (node.now().mono, mpsc::channel::<()>(1));
+        for (index, sender) in (1..).zip(vec![sender; node.client_worker_count().into()]) {
+            node.on_worker(index, |_| {
+                tokio::task::spawn_local(async move {
+                    // The runtime polls the sockets during the first yield, and runs their tasks by the second.
+                    tokio::task::yield_now().await;
+                    tokio::task::yield_now().await;
+                    drop(sender);
+                });
+            });
+        }
+        let _ = tokio::time::timeout(DELAY_MAX, receiver.recv()).await;
+        self.polled_since_us.store(started_at.0, Ordering::Release);
+    }
+
+    /// Records that a subscription of `client_id` was queued at `now`.
+    pub fn insert(&self, client_id: u64, now: MonoMicros) {
+        let mut clients = self.clients.lock();
+        clients.retain(|_, queued_at| now.since(*queued_at) < DELAY_MAX);
+        clients.insert(client_id, now);
+    }
+
+    /// Records that `client_id` has no queued subscription left.
+    pub fn remove(&self, client_id: u64) {
+        self.clients.lock().remove(&client_id);
+    }
+
+    /// Whether a command of `publisher_id` that has started at `started_at` must still wait at `now` before it
+    /// publishes. If that client has a queued subscription itself, it waits only for older ones, so that no two
+    /// clients wait for each other.
+    pub fn must_wait(&self, publisher_id: u64, started_at: MonoMicros, now: MonoMicros) -> bool {
+        let mut clients = self.clients.lock();
+        clients.retain(|_, queued_at| now.since(*queued_at) < DELAY_MAX);
+        let own =
+            clients.get(&publisher_id).map_or((started_at, u64::MAX), |queued_at| (*queued_at, publisher_id));
+        clients.iter().any(|(client_id, queued_at)| (*queued_at, *client_id) < own)
+    }
+
+    /// Waits for the subscriptions that are now queued ahead of the messages of `publisher_id`. `now` reads the
+    /// clock.
+    pub async fn wait(&self, publisher_id: u64, now: impl Fn() -> MonoMicros) {
+        let started_at = now();
+        while self.must_wait(publisher_id, started_at, now()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscribe_commands_are_found_but_words_within_values_are_not() {
+        assert!(has_subscribe_command(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*2\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n"));
+        assert!(has_subscribe_command(b"*2\r\n$10\r\nPSUBSCRIBE\r\n$1\r\n*\r\n"));
+        assert!(has_subscribe_command(b"SUBSCRIBE c\r\n"));
+        assert!(!has_subscribe_command(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$16\r\nplease subscribe\r\n"));
+        assert!(!has_subscribe_command(b"*1\r\n$11\r\nUNSUBSCRIBE\r\n"));
+    }
+
+    #[test]
+    fn a_message_waits_only_for_earlier_subscriptions_of_other_clients_and_only_briefly() {
+        let (queued, queued_at) = (QueuedSubscriptions::default(), MonoMicros(10));
+        queued.insert(1, queued_at);
+        assert!(queued.must_wait(2, queued_at, queued_at));
+        assert!(!queued.must_wait(1, queued_at, queued_at));
+        assert!(!queued.must_wait(2, MonoMicros(9), queued_at));
+        assert!(!queued.must_wait(2, queued_at, queued_at + DELAY_MAX));
+        queued.insert(2, queued_at);
+        assert_ne!(queued.must_wait(1, queued_at, queued_at), queued.must_wait(2, queued_at, queued_at));
+    }
+}
