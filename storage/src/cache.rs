@@ -63,7 +63,7 @@ use self::loading::CurrentLoad;
 use crate::elements::ElementKind;
 use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
-use crate::record::{Collection, EffectiveExpiry, Record};
+use crate::record::{Collection, EffectiveExpiry, Record, RecordBuilder};
 use crate::row::{Cell, Row};
 use crate::version::Version;
 use crate::visibility::Visibility;
@@ -545,14 +545,16 @@ impl Stripe {
         if record.base() != tombstone.version {
             return false;
         }
-        if !record.is_register_only() {
+        if record.elements().is_some() || record.has_sibling_cells() {
             self.remove(hash, tombstone.key);
             return true;
         }
         let old_size = entry.size();
-        let mut bytes = Vec::new();
+        let (mut builder, mut bytes) = (RecordBuilder::default(), Vec::new());
+        builder.add(tombstone);
+        record.counters().for_each(|cell| builder.add_counter(cell));
         put_entry_key(&mut bytes, tombstone.key);
-        encode_row(tombstone, &mut bytes);
+        builder.encode_into(&mut bytes);
         entry.bytes = Arc::from(bytes);
         self.bytes = self.bytes - old_size + entry.size();
         true

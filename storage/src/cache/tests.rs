@@ -9,7 +9,6 @@ use std::collections::HashMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::RecordBuilder;
 use crate::row::Body;
 use crate::siblings::{Dot, Sibling, SiblingSet};
 use crate::version::{Hlc, UnixMillis};

@@ -26,6 +26,7 @@ contract! {
     sweeping_a_superseded_row_only_deletes_its_index_entry,
     a_redelivered_row_is_swept_again,
     counter_cells_based_on_a_swept_register_stay_invisible,
+    a_swept_counter_stays_in_the_row_cache,
     siblings_are_swept_individually_and_keep_their_metadata,
     siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte,
     deleting_a_fallback_sibling_row_removes_its_index_entry,
@@ -151,6 +152,19 @@ fn sweeping_a_superseded_row_only_deletes_its_index_entry(disk: &Disk) {
         "only the entry of the unexpired row remains"
     );
     assert_eq!(read(&store, b"extended").expiry(NOW), Some(UnixMillis(5_000)));
+}
+
+/// A rate limiter increments its key again after every expiry.
+fn a_swept_counter_stays_in_the_row_cache(disk: &Disk) {
+    let store = disk.open();
+    commit(&store, &[expiring(b"k", 5, b"1", 900)]);
+    commit(&store, &[counter(b"k", 7, 6, version(5, 1), 2)]);
+    read(&store, b"k");
+    assert_eq!(sweep(&store).rows_swept, 1);
+    let misses = store.stats().cache_misses;
+    let cached = read(&store, b"k");
+    assert_eq!(store.stats().cache_misses, misses);
+    assert_eq!(scan_all_records(&store), [(0, b"k".to_vec(), cached)]);
 }
 
 fn a_redelivered_row_is_swept_again(disk: &Disk) {
