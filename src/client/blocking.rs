@@ -7,6 +7,7 @@
 //! A blocked client also polls its keys, in case the primary has changed. A poll only reads: a write that
 //! times out has an unknown outcome, which the client would have to be told about even if its keys were empty.
 
+use std::iter::zip;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -50,6 +51,7 @@ const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked v
 pub fn block(cx: &CommandContext, connection: &Connection) -> impl Future<Output = Result<(), CommandError>> {
     let counted = cx.shared().count_blocked_client();
     let unblocked = connection.session.borrow().entry.mark_blocked();
+    cx.shared().queued_subscriptions.remove(cx.client_id);
     // Keep reading from the socket while the client is blocked, because only a read detects a disconnect.
     connection.wake_reader();
     async move {
@@ -115,25 +117,31 @@ pub async fn wait(
         if is_woken || poll(cx, target).await { try_once(cx, request, attempt).await } else { Ok(None) }
     };
     let is_ending = || cx.node().is_stopping.load(Ordering::Relaxed) || connection.has_disconnected();
+    let mut first_conditions = None;
     while !is_ending() {
         let mut conditions = vec![WaitCondition { kind, last_seen_entry: None }; keys.len()];
         let mut has_failed = false;
         if kind == ElementKind::Stream {
             for (key, condition) in keys.iter().zip(&mut conditions) {
-                let Ok(Reply::Integer(timestamp)) = Keyspace::query(cx, NEWEST_ENTRY, key, &[]).await else {
+                condition.last_seen_entry = newest_entry(cx, key).await;
+                if condition.last_seen_entry.is_none() {
                     has_failed = true;
                     tokio::time::sleep(RETRY_DELAY).await;
                     break;
-                };
-                condition.last_seen_entry = Some(timestamp.cast_unsigned());
+                }
             }
+            let has_new_entry = !has_failed
+                && zip(first_conditions.get_or_insert_with(|| conditions.clone()).iter(), &conditions)
+                    .any(|(first, current)| current != first && current.last_seen_entry != Some(0));
             // The wait below ends only for entries that are newer than those just read. So retry first, in
             // case an entry was added between the last attempt and that read.
             let result = attempt(false).await;
-            if ends_wait(cx, request, target, &result).await {
+            // As in Redis, `XREAD` reports a key of another type only once one of its streams has a new entry.
+            let has_wrong_type = error_code(&result) == Some(ErrorCode::WrongType);
+            if has_wrong_type && has_new_entry || ends_wait(cx, request, target, &result).await {
                 return result;
             }
-            has_failed |= result != Ok(None);
+            has_failed |= result != Ok(None) && !has_wrong_type;
             if has_failed {
                 // An entry may have been missed, so any entry must end the wait.
                 conditions.fill(WaitCondition { kind, last_seen_entry: Some(0) });
@@ -184,17 +192,13 @@ async fn ends_wait(
     target: Wait<'_>,
     result: &Result<Option<Reply>, CommandError>,
 ) -> bool {
-    let code = match result {
-        // A transaction returns its error as a reply, because it may have run on another node.
-        Ok(Some(Reply::Error(message))) => ErrorCode::decode(message),
-        Ok(reply) => return reply.is_some(),
-        Err(error) => error.into(),
-    };
+    let Some(code) = error_code(result) else { return *result != Ok(None) };
     let is_write = table::resolve(request.args()).is_ok_and(|spec| spec.flags.contains(Flags::WRITE));
     match code {
         // A key was given a value of another type during the wait. Keep waiting, because the key may later
         // have the right type again. A consumer of a stream does not, because its group no longer exists.
-        ErrorCode::WrongType => target.group.is_some() || any_key_has_kind(cx, target).await,
+        ErrorCode::WrongType if target.kind == ElementKind::Stream => target.group.is_some(),
+        ErrorCode::WrongType => any_key_has_kind(cx, target).await,
         ErrorCode::Timeout if is_write => true,
         // The attempt had no effect. Retry until the unavailable node is back, or another node becomes the
         // key's primary.
@@ -203,6 +207,25 @@ async fn ends_wait(
             false
         }
         _ => true,
+    }
+}
+
+/// The code of the error with which an attempt has failed, or `None` if it has succeeded.
+fn error_code(result: &Result<Option<Reply>, CommandError>) -> Option<ErrorCode> {
+    match result {
+        // A transaction returns its error as a reply, because it may have run on another node.
+        Ok(Some(Reply::Error(message))) => Some(ErrorCode::decode(message)),
+        Ok(_) => None,
+        Err(error) => Some(error.into()),
+    }
+}
+
+/// The timestamp of the newest entry of the stream `key`, which is 0 if the key has no entry or another type.
+/// Returns `None` if the key is unavailable.
+async fn newest_entry(cx: &CommandContext, key: &[u8]) -> Option<u64> {
+    match Keyspace::query(cx, NEWEST_ENTRY, key, &[]).await {
+        Ok(Reply::Integer(timestamp)) => Some(timestamp.cast_unsigned()),
+        result => (error_code(&result.map(Some)) == Some(ErrorCode::WrongType)).then_some(0),
     }
 }
 

@@ -197,6 +197,26 @@ fn a_blocked_xread_returns_what_a_transaction_has_added_to_each_of_its_streams()
 }
 
 #[test]
+fn a_blocked_xread_reports_an_overwritten_stream_only_when_another_stream_gets_an_entry() {
+    let cluster = Cluster::start(3);
+    let (mut consumer, mut producer) = (cluster.client(0), cluster.client(0));
+    let mut overwrite_while_blocked = |later_commands: &[&str]| {
+        producer.pipeline(&["DEL a b", "XADD a 1 field old", "XADD b 1 field old"].map(String::from));
+        consumer.send_raw(&encode_line("XREAD BLOCK 0 STREAMS a b $ $")).unwrap();
+        eventually_equals("the client blocks", &"1".to_owned(), || {
+            producer.info("clients", "blocked_clients")
+        });
+        producer.run("SET a text");
+        std::thread::sleep(Duration::from_millis(300));
+        assert_eq!(producer.info("clients", "blocked_clients"), "1");
+        later_commands.iter().for_each(|command| drop(producer.run(command)));
+        assert_eq!(consumer.receive().unwrap(), producer.run("XREAD STREAMS a b 1 1"));
+    };
+    overwrite_while_blocked(&["DEL a", "XADD a 2 field new"]);
+    overwrite_while_blocked(&["XADD b 2 field new"]);
+}
+
+#[test]
 fn a_pipelined_push_to_a_job_queue_waits_for_the_earlier_writes_of_the_job_data() {
     let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "10000"]);
     let (mut producer, mut consumer) = (cluster.client(0), cluster.client(1));
