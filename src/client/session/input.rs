@@ -52,13 +52,14 @@ impl Session {
         self.has_queued_subscription.take_if(|has_subscription| !*has_subscription);
     }
 
-    /// Tells publishers whether a subscription in the read buffer is waiting for earlier commands.
+    /// Tells publishers whether a subscription in the read buffer is waiting for earlier commands. As in Redis, a
+    /// subscription behind a blocked command has no effect yet.
     pub(super) fn report_queued_subscription(&mut self, now: MonoMicros) {
         let (queued, client_id) = (&self.connections.shared.queued_subscriptions, self.settings.id);
         match (self.waiting_for, self.has_queued_subscription) {
             (Some(WaitingFor::Commands), None) => {
                 self.has_queued_subscription = Some(has_subscribe_command(&self.buffer));
-                if self.has_queued_subscription == Some(true) {
+                if self.has_queued_subscription == Some(true) && !self.entry.is_blocked() {
                     queued.insert(client_id, now);
                 }
             }

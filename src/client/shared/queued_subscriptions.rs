@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
-use memchr::memmem;
+use gyre_commands::args::is_keyword;
+use gyre_protocol::{Limits, Parsed, Parser};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -21,6 +22,8 @@ use crate::worker::node::Node;
 const DELAY_MAX: Duration = Duration::from_millis(250);
 /// The interval at which a waiting publisher checks the queued subscriptions again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Bounds the work of [`has_subscribe_command`], which runs again whenever a waiting client sends more input.
+const SEARCH_BYTES_MAX: usize = 16 << 10;
 
 /// What a node knows about the subscriptions that it has yet to apply.
 #[derive(Default)]
@@ -33,16 +36,24 @@ pub struct QueuedSubscriptions {
     poll_lock: tokio::sync::Mutex<()>,
 }
 
-/// Whether the unparsed requests in `input` seem to include `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`. A false
-/// positive only delays messages.
+/// Whether the requests at the start of `input` include `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`. Only the first
+/// [`SEARCH_BYTES_MAX`] are searched.
 pub fn has_subscribe_command(input: &[u8]) -> bool {
-    [b"SUBSCRIBE", b"subscribe"].iter().any(|name| {
-        memmem::find_iter(input, name).any(|offset| {
-            let (before, _) = input.split_at(offset);
-            let before = before.strip_suffix(b"\n").or_else(|| before.split_last()?.1.strip_suffix(b"\n"));
-            offset <= 1 || before.is_some()
-        })
-    })
+    let (mut parser, mut input) = (Parser::new(), input.get(..SEARCH_BYTES_MAX).unwrap_or(input));
+    loop {
+        let consumed = match parser.parse(input, &Limits::DEFAULT) {
+            Ok(Parsed::Request { consumed }) => {
+                let name = parser.args(input).arg(0);
+                if ["subscribe", "psubscribe", "ssubscribe"].iter().any(|keyword| is_keyword(name, keyword)) {
+                    return true;
+                }
+                consumed
+            }
+            Ok(Parsed::Empty { consumed }) => consumed,
+            Ok(Parsed::Incomplete { .. }) | Err(_) => return false,
+        };
+        input = input.get(consumed..).unwrap_or_default();
+    }
 }
 
 impl QueuedSubscriptions {
@@ -112,11 +123,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subscribe_commands_are_found_but_words_within_values_are_not() {
+    fn subscribe_commands_are_found_but_arguments_are_not() {
         assert!(has_subscribe_command(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*2\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n"));
-        assert!(has_subscribe_command(b"*2\r\n$10\r\nPSUBSCRIBE\r\n$1\r\n*\r\n"));
+        assert!(has_subscribe_command(b"*2\r\n$10\r\npSubscribe\r\n$1\r\n*\r\n"));
         assert!(has_subscribe_command(b"SUBSCRIBE c\r\n"));
-        assert!(!has_subscribe_command(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$16\r\nplease subscribe\r\n"));
+        assert!(!has_subscribe_command(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9\r\nsubscribe\r\n"));
         assert!(!has_subscribe_command(b"*1\r\n$11\r\nUNSUBSCRIBE\r\n"));
     }
 
