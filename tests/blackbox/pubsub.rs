@@ -436,7 +436,7 @@ fn publish_counts_a_first_subscriber_that_another_worker_serves() {
 #[test]
 fn transactions_scripts_and_events_wait_for_a_subscribe_that_is_queued_behind_a_transaction() {
     let cluster = Cluster::start_with(1, &["--workers", "1", "--notify-keyspace-events", "El"]);
-    let script = "EVAL redis.call('publish',ARGV[1],'m') 0 __keyevent@0__:lpush\r\n";
+    let script = "EVAL \"redis.call('publish',ARGV[1],'m')\" 0 __keyevent@0__:lpush\r\n";
     for commands in ["MULTI\r\nPUBLISH __keyevent@0__:lpush m\r\nEXEC\r\n", script, "LPUSH m a\r\n"] {
         let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
         publisher.run("PING");
