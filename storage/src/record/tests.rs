@@ -23,6 +23,31 @@ fn counter_row(actor: u64, hlc: u64, base: Version, sum: i64) -> Row<'static> {
 }
 
 #[test]
+fn the_fast_paths_for_a_single_register_agree_with_the_general_ones() {
+    let expiries = [None, Some(UnixMillis(NOW.0 - 1)), Some(NOW), Some(UnixMillis(NOW.0 + 1))];
+    for expiry in expiries {
+        for value in [None, Some(&b""[..]), Some(b"12"), Some(&[b'v'; 40])] {
+            let register = Register { version: version(5), expiry, value, encoding: None };
+            let mut builder = RecordBuilder::default();
+            builder.add_register(register);
+            let record = builder.build();
+            assert_eq!(register.to_record().encoded(), record.encoded());
+            assert_eq!(record.simple_string(), value.map(|value| (value, expiry)));
+
+            // A superseded counter cell has no effect on the value, but rules out the fast path.
+            builder.add(&counter_row(1, 2, version(1), 3));
+            let general = builder.build();
+            assert_eq!(general.simple_string(), None);
+            let observe = |record: &Record| {
+                let text = record.view(NOW).and_then(ValueView::text).map(|text| text.to_vec());
+                (text, record.expiry(NOW), record.is_live(NOW))
+            };
+            assert_eq!(observe(&record), observe(&general), "{register:?}");
+        }
+    }
+}
+
+#[test]
 fn a_register_round_trips_with_and_without_expiry() {
     for (expiry, value) in [(None, Some(&b"v"[..])), (Some(UnixMillis(2_000)), Some(b"")), (None, None)] {
         let record = Record::from_register(version(5), expiry, value);
