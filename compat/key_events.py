@@ -34,8 +34,6 @@ ABORTED = b"EXEC aborted"
 ABORT_ONLY_IN_REDIS = {b"PFCOUNT"}
 # Redis does not count a change of a stream's last ID as a write, so only Gyre aborts.
 ABORT_ONLY_IN_GYRE = {b"XSETID"}
-# Gyre publishes no `keymiss` for commands that can block, or for any command that fails.
-KEY_MISS_ONLY_IN_REDIS = {b"XREAD", b"XREADGROUP"}
 
 
 def main():
@@ -119,7 +117,8 @@ class ObserverPair:
                 # Only one server has run the command, so their data may differ from here on.
                 break
             self.compared_count += 1
-            if redis_reply.startswith(b"-") or commands[index][0].upper() in KEY_MISS_ONLY_IN_REDIS:
+            if redis_reply.startswith(b"-"):
+                # Gyre publishes no `keymiss` for a command that fails.
                 redis_effects = [effect for effect in redis_effects if b":keymiss " not in effect]
             if redis_effects != gyre_effects and not is_known_difference(commands[index][0].upper(), redis_effects, gyre_effects):
                 return index, redis_effects, gyre_effects

@@ -92,6 +92,12 @@ pub trait Environment {
         attempt()
     }
 
+    /// Publishes the keyspace event `keymiss` for each of the keys that does not exist, if that event is
+    /// enabled. Only for reads that [the spec](crate::CommandSpec::reports_miss) does not cover.
+    fn notify_misses<'a>(&'a self, _keys: &'a [&'a [u8]]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
     /// Lets other commands run.
     fn yield_now(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {})

@@ -15,9 +15,9 @@ use gyre_executor::Transaction;
 use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
 use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
 
-use crate::client::blocking;
 use crate::client::state::CommandContext;
 use crate::client::submit::submit_one;
+use crate::client::{blocking, notifications};
 
 impl Environment for CommandContext {
     fn db(&self) -> u8 {
@@ -94,6 +94,10 @@ impl Environment for CommandContext {
             Some(wait) => Box::pin(blocking::wait(self, request, wait, attempt)),
             None => Box::pin(blocking::try_once(self, request, attempt)),
         }
+    }
+
+    fn notify_misses<'a>(&'a self, keys: &'a [&'a [u8]]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(notifications::notify_misses(self, keys))
     }
 
     fn offload(&self, compute: Box<dyn FnOnce() -> Reply + Send>) -> LocalBoxFuture<'_, CommandResult> {

@@ -16,7 +16,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_commands::CommandSpec;
 use gyre_commands::options::parse_database;
-use gyre_commands::spec::events::{EventSpec, KeyTransition};
+use gyre_commands::spec::events::{EventSpec, KEY_MISS, KeyTransition};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
     Cell, ElementId, ExpiredKey, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
@@ -56,9 +56,24 @@ pub async fn run_and_notify(
     let keys = Box::pin(read_before(cx, spec, keys_of(cx, command, spec, args))).await;
     let reply = execution.await;
     if let Some(keys) = keys.filter(|_| !matches!(reply, Reply::Error(_))) {
-        Box::pin(notify(cx, spec, args, keys)).await;
+        Box::pin(notify(cx, spec, args, &reply, keys)).await;
     }
     reply
+}
+
+/// Publishes `keymiss` for each of `keys` that does not exist, if that event is enabled.
+pub async fn notify_misses(cx: &CommandContext, keys: &[&[u8]]) {
+    let enabled = cx.node().config.load().notify_keyspace_events;
+    if !enabled.is_enabled() || !enabled.contains(KEY_MISS) {
+        return;
+    }
+    let mut events = Vec::new();
+    for &key in keys {
+        if cx.peek(cx.db(), key).await.is_some_and(|record| !record.is_live(cx.now())) {
+            events.push(((cx.db(), key), "keymiss"));
+        }
+    }
+    publish_events(cx, enabled, events).await;
 }
 
 /// The database and name of each key that `command` accesses, and whether its absence causes `keymiss`.
@@ -151,7 +166,13 @@ async fn publish_expired(worker: &Rc<Worker>, publisher: &mut Publisher<'_>, exp
 }
 
 /// Reads `keys` again after a command has succeeded, and publishes its events.
-async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys: Vec<KeyTransition<'_>>) {
+async fn notify(
+    cx: &CommandContext,
+    spec: &EventSpec,
+    args: Args<'_>,
+    reply: &Reply,
+    mut keys: Vec<KeyTransition<'_>>,
+) {
     for key in &mut keys {
         let Some(after) = cx.peek(key.db, key.name).await else { return };
         if let Some(query) = spec.count.filter(|_| after.digest() != key.before.digest()) {
@@ -160,14 +181,25 @@ async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys:
         key.after = after;
     }
     let enabled = cx.node().config.load().notify_keyspace_events;
+    let events =
+        spec.events(args, reply, &keys, cx.now()).into_iter().filter(|event| enabled.contains(event.class));
+    publish_events(cx, enabled, events.map(|event| ((event.key.db, event.key.name), event.name))).await;
+}
+
+/// Publishes the `events` of a command, each of which is a key (with its database) and an event name. In a
+/// transaction, they are published after the commit.
+async fn publish_events<'a>(
+    cx: &CommandContext,
+    enabled: NotificationFlags,
+    events: impl IntoIterator<Item = ((u8, &'a [u8]), &'static str)>,
+) {
     let mut publisher = Publisher::new(cx.worker(), cx.shared());
-    for event in spec.events(args, &keys, cx.now()).iter().filter(|event| enabled.contains(event.class)) {
-        let key = (event.key.db, event.key.name);
+    for (key, event) in events {
         let Some(transaction) = cx.transaction() else {
-            publish_event(&mut publisher, enabled, key, event.name).await;
+            publish_event(&mut publisher, enabled, key, event).await;
             continue;
         };
-        for (channel, message) in event_messages(enabled, key, event.name) {
+        for (channel, message) in event_messages(enabled, key, event) {
             transaction.state.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
         }
     }
@@ -365,7 +397,7 @@ mod tests {
                 before: before.clone(),
                 after: after.clone(),
             }];
-            let events = spec.events(args.args(), &keys, UnixMillis(100));
+            let events = spec.events(args.args(), &Reply::Ok, &keys, UnixMillis(100));
             let text: String =
                 events.iter().map(|event| format!("{}:{} ", event.class, event.name)).collect();
             assert_eq!(text, expected, "{line}");

@@ -434,6 +434,32 @@ fn publish_counts_a_first_subscriber_that_another_worker_serves() {
 }
 
 #[test]
+fn key_misses_and_failed_bit_fields_cause_the_same_events_as_in_redis() {
+    let cluster = Cluster::start_with(1, &["--notify-keyspace-events", "E$nm"]);
+    let (mut client, mut subscriber) = (cluster.client(0), cluster.client(0));
+    client.run("RPUSH list 1 2");
+    client.run("SET weight2 0");
+    update_subscriptions(&mut subscriber, "PSUBSCRIBE __keyevent@0__:*", 1);
+    for (line, expected) in [
+        ("SORT_RO list BY weight* GET value*->f", "keymiss weight1, keymiss value1, keymiss value2"),
+        ("XREAD STREAMS a 0", "keymiss a, keymiss a"),
+        ("XREAD BLOCK 50 STREAMS a b $ $", "keymiss a, keymiss b, keymiss a, keymiss b"),
+        ("BITFIELD bits OVERFLOW FAIL SET u2 0 9 GET u2 0", "new bits"),
+        ("BITFIELD bits OVERFLOW FAIL SET u2 80 9", ""),
+        ("BITFIELD bits OVERFLOW FAIL SET u2 0 9 SET u2 0 1", "setbit bits"),
+    ] {
+        client.run(line);
+        client.run("PUBLISH __keyevent@0__:end marker");
+        let next_event = || {
+            let message = next_message(&mut subscriber);
+            let event = message[2].clone().text().replace("__keyevent@0__:", "");
+            (event != "end").then(|| format!("{event} {}", message[3].clone().text()))
+        };
+        assert_eq!(Vec::from_iter(std::iter::from_fn(next_event)).join(", "), expected, "{line}");
+    }
+}
+
+#[test]
 fn transactions_scripts_and_events_wait_for_a_subscribe_that_is_queued_behind_a_transaction() {
     let cluster = Cluster::start_with(1, &["--workers", "1", "--notify-keyspace-events", "El"]);
     let script = "EVAL \"redis.call('publish',ARGV[1],'m')\" 0 __keyevent@0__:lpush\r\n";

@@ -12,6 +12,7 @@ use crate::keyspace::DynKeyspace;
 use crate::operation::Rmw;
 use crate::operation::bitfield::{BitAction, BitField, BitSubcommand, Overflow};
 use crate::options::{BAD_BIT_OFFSET, parse_bit_offset};
+use crate::spec::events::EventLog;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, KeyFlags};
 use crate::value::{rmw, with_string};
@@ -20,7 +21,7 @@ use crate::value::{rmw, with_string};
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Bitmap.command("bitfield", -2, Handler::Keys(|cx, args| Box::pin(bitfield(cx, args))))
         .flags("write denyoom").key_specs(&[key("RW access update variable_flags")])
-        .variable_key_flags(bitfield_key_flags).events('$', |log| log.updated("setbit"))
+        .variable_key_flags(bitfield_key_flags).events('$', bitfield_events)
         .arguments("key [operation:<GET get-block:(encoding offset:integer)|write:([OVERFLOW overflow-block:<WRAP|SAT|FAIL>] write-operation:<SET set-block:(encoding offset:integer value:integer)|INCRBY incrby-block:(encoding offset:integer increment:integer)>)>...]")
         .since("3.2.0").complexity("O(M) for M operations; if any of them writes, add the cost of a SETBIT")
         .summary("Read, write or increment integers of up to 64 bits that are packed into a string"),
@@ -50,6 +51,19 @@ async fn bitfield(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let mut encoded_subcommands = Vec::new();
     subcommands.iter().for_each(|subcommand| subcommand.encode(&mut encoded_subcommands));
     rmw(cx, args.get(1), Rmw::BitField { subcommands: &encoded_subcommands }).await
+}
+
+/// The events of `BITFIELD`. As in Redis, there is no `setbit` if all writes have failed under `OVERFLOW FAIL`,
+/// although the string was created or padded for them.
+fn bitfield_events(log: &mut EventLog<'_>) {
+    let read_count = log.args.from(2).iter().filter(|arg| is_keyword(arg, "get")).count();
+    let Reply::Array(results) = log.reply else { return };
+    // Only a failed write has a null result.
+    if results.iter().filter(|result| **result != Reply::Null).count() > read_count {
+        log.updated("setbit");
+    } else {
+        log.created();
+    }
 }
 
 /// The number of bytes to count against the memory budget for executing `subcommands`. A string is edited in

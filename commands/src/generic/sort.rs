@@ -123,8 +123,9 @@ async fn look_up(
     let mut values = Vec::with_capacity(lookups.len());
     for lookups in lookups.chunks(LOOKUPS_PER_BATCH) {
         let records_footprint = Footprint::default();
-        let records =
-            Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &records_footprint).await?;
+        let keys = Vec::from_iter(lookups.iter().map(|lookup| &lookup.key[..]));
+        let records = Records::read(cx, keys.iter().copied(), &records_footprint).await?;
+        cx.notify_misses(&keys).await;
         for (SortLookup { key, field }, record) in lookups.iter().zip(records.iter()) {
             let value = match field {
                 None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),

@@ -4,7 +4,7 @@
 //! [`EventLog`] method. Names, classes and order are those of Redis 7.2, which `compat/key_events.py` checks.
 //! A *class* is a letter of `notify-keyspace-events`, such as `l` for lists.
 
-use gyre_protocol::Args;
+use gyre_protocol::{Args, Reply};
 use gyre_storage::{Elements, Record, UnixMillis};
 
 use super::event_classes::NotificationFlags;
@@ -15,7 +15,7 @@ const GENERIC: char = 'g';
 /// The class of the event `new`.
 const NEW_KEY: char = 'n';
 /// The class of the event `keymiss`.
-pub(super) const KEY_MISS: char = 'm';
+pub const KEY_MISS: char = 'm';
 
 /// The events that a command causes.
 #[derive(Clone, Copy)]
@@ -51,10 +51,11 @@ impl EventSpec {
     pub fn events<'a>(
         &self,
         args: Args<'a>,
+        reply: &'a Reply,
         keys: &'a [KeyTransition<'a>],
         now: UnixMillis,
     ) -> Vec<KeyEvent<'a>> {
-        let mut log = EventLog { args, keys, now, class: self.class, events: Vec::new() };
+        let mut log = EventLog { args, reply, keys, now, class: self.class, events: Vec::new() };
         for key in keys.iter().filter(|key| key.reports_miss && !key.before.is_live(now)) {
             log.push(KEY_MISS, "keymiss", key);
         }
@@ -101,7 +102,10 @@ pub struct KeyEvent<'a> {
 
 /// Collects the events of one command. Unless a method says otherwise, it ignores unchanged keys.
 pub struct EventLog<'a> {
-    args: Args<'a>,
+    /// The command's name and arguments.
+    pub args: Args<'a>,
+    /// The command's reply, which is not an error.
+    pub reply: &'a Reply,
     keys: &'a [KeyTransition<'a>],
     now: UnixMillis,
     class: char,
@@ -136,6 +140,14 @@ impl<'a> EventLog<'a> {
     /// created, and `del` for a collection that has become empty.
     pub fn updated(&mut self, name: &'static str) {
         self.changed_keys().for_each(|key| self.push_update(key, name));
+    }
+
+    /// Emits only `new`, for each key that was created.
+    pub fn created(&mut self) {
+        let now = self.now;
+        self.changed_keys()
+            .filter(|key| !key.before.is_live(now))
+            .for_each(|key| self.push(NEW_KEY, "new", key));
     }
 
     /// Like [`EventLog::updated`] for the first key, but emits the event even if the key is unchanged,

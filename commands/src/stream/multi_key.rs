@@ -79,6 +79,12 @@ async fn xread(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
             _ => Err(CommandError::text("ERR internal error: the key's primary did not return an ID")),
         });
     let starts = starts.await?;
+    // A blocked command repeats its attempts as transactions, which must not repeat the events.
+    if request.block_ms.is_none() || !cx.is_in_transaction() {
+        // Redis looks up every stream twice, to resolve its ID and to read it, and reports both misses.
+        let keys = request.streams.iter().map(|(key, _)| *key);
+        cx.notify_misses(&Vec::from_iter(keys.clone().chain(keys))).await;
+    }
     // An attempt that runs as a transaction executes the whole request again, so that request must contain
     // the resolved IDs. They are its last arguments.
     let args_before_ids = args.from(0).take(args.len() - starts.len());
