@@ -161,7 +161,8 @@ pub fn try_publish(
 ) -> Option<u64> {
     let has_capacity =
         !shared.delivery_queues.is_congested() && tick.shell.outboxes.has_capacity(tick.now.mono, true);
-    if is_chunked(channel, message) || !has_capacity {
+    let may_overtake_subscription = shared.queued_subscriptions.may_have_unread_input(tick.node, received_at);
+    if is_chunked(channel, message) || !has_capacity || may_overtake_subscription {
         return None;
     }
     let channels = shared.pubsub.lock();
@@ -172,9 +173,6 @@ pub fn try_publish(
     let Recipients { recipient_count: client_count, nodes, local_groups } =
         channels.recipients(kind, channel);
     drop(channels);
-    if client_count == 0 && shared.queued_subscriptions.may_have_unread_input(tick.node, received_at) {
-        return None;
-    }
     queue_for_local_subscribers(tick.worker, shared, local_groups, (kind, channel), message);
     send_one_way(tick, shared, &nodes, &PubSubMessage::Deliver { kind, channel, payload: message });
     Some(client_count as u64)

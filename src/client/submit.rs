@@ -21,9 +21,7 @@ const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Whenever some have finished, invalidates their changed keys in the caches of this node's clients, and then
 /// calls `deliver` with their indexes in `request` and their replies.
 pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncFn(&[usize], Vec<Reply>)) {
-    if may_publish(cx, request) {
-        cx.shared().queued_subscriptions.wait(cx.client_id, || cx.worker().now().mono).await;
-    }
+    wait_for_subscriptions(cx, request).await;
     let deliver = async |indexes: &[usize], replies| {
         cx.invalidate_changed_keys().await;
         deliver(indexes, replies).await;
@@ -35,14 +33,24 @@ pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncF
     }
 }
 
-/// Whether `request` may publish messages or keyspace events.
-fn may_publish(cx: &CommandContext, request: &Request) -> bool {
-    let enabled_events = cx.node().config.load().notify_keyspace_events;
-    request.transactions.iter().flat_map(|transaction| transaction.commands()).any(|(command, _)| {
-        command.runs_script()
-            || command.has(Traits::PUBLISHES)
-            || command.enabled_events(enabled_events).is_some()
-    })
+/// If `request` may publish messages or keyspace events, waits for the subscriptions that have reached this
+/// node before it.
+async fn wait_for_subscriptions(cx: &CommandContext, request: &Request) {
+    let (node, queued) = (cx.node(), &cx.shared().queued_subscriptions);
+    let enabled_events = node.config.load().notify_keyspace_events;
+    let (mut publishes, mut has_script) = (false, false);
+    for (command, _) in request.transactions.iter().flat_map(|transaction| transaction.commands()) {
+        publishes |= command.has(Traits::PUBLISHES) || command.enabled_events(enabled_events).is_some();
+        has_script |= command.runs_script();
+    }
+    // Most scripts publish nothing, so a script wakes the other workers only when it calls `PUBLISH`. Its
+    // calls may also cause events.
+    if publishes || has_script && enabled_events.has_command_events() {
+        Box::pin(queued.wait_for_unread_input(node, node.now().mono)).await;
+    }
+    if publishes || has_script {
+        queued.wait(node, cx.client_id).await;
+    }
 }
 
 /// Runs one `transaction` for the client of `cx`, and returns its reply.

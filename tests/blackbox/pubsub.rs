@@ -434,6 +434,32 @@ fn publish_counts_a_first_subscriber_that_another_worker_serves() {
 }
 
 #[test]
+fn no_kind_of_message_overtakes_a_subscribe_that_another_worker_has_yet_to_read() {
+    const CHANNEL: &str = "__keyevent@0__:lpush";
+    let cluster = Cluster::start_with(1, &["--workers", "4"]);
+    let (mut publisher, mut first_subscriber) = (cluster.client(0), cluster.client(0));
+    update_subscriptions(&mut first_subscriber, &format!("SUBSCRIBE {CHANNEL}"), 1);
+    for (event_classes, lines) in [
+        ("Ex", vec![format!("PUBLISH {CHANNEL} m")]),
+        ("Ex", vec!["MULTI".into(), format!("PUBLISH {CHANNEL} m"), "EXEC".into()]),
+        ("Ex", vec![format!("EVAL redis.call('publish',ARGV[1],'m') 0 {CHANNEL}")]),
+        ("El", vec!["LPUSH m a".into()]),
+        ("El", vec!["EVAL redis.call('lpush','m','a') 0".into()]),
+    ] {
+        publisher.run(&format!("CONFIG SET notify-keyspace-events {event_classes}"));
+        for round in 0..100 {
+            let mut subscriber = cluster.client(0);
+            subscriber.run("PING");
+            subscriber.send_raw(format!("SUBSCRIBE {CHANNEL}\r\n").as_bytes()).unwrap();
+            publisher.pipeline(&lines);
+            subscriber.receive().unwrap();
+            publisher.run(&format!("PUBLISH {CHANNEL} end"));
+            assert_eq!(next_message(&mut subscriber)[2], Reply::bulk("m"), "round {round} of {lines:?}");
+        }
+    }
+}
+
+#[test]
 fn key_misses_and_failed_bit_fields_cause_the_same_events_as_in_redis() {
     let cluster = Cluster::start_with(1, &["--notify-keyspace-events", "E$nm"]);
     let (mut client, mut subscriber) = (cluster.client(0), cluster.client(0));

@@ -36,6 +36,11 @@ impl NotificationFlags {
     pub fn is_enabled(self) -> bool {
         self.0 & CHANNEL_BITS != 0
     }
+
+    /// Whether any event is enabled that a command causes, unlike expiry (`x`) and eviction (`e`).
+    pub fn has_command_events(self) -> bool {
+        self.is_enabled() && "g$lshztnm".chars().any(|class| self.contains(class))
+    }
 }
 
 impl fmt::Display for NotificationFlags {
@@ -67,5 +72,8 @@ mod tests {
         );
         assert!(!NotificationFlags::parse("An").unwrap().is_enabled(), "neither K nor E is set");
         assert!(NotificationFlags::parse("K").unwrap().is_enabled());
+        assert!(
+            events.has_command_events() && !NotificationFlags::parse("Exe").unwrap().has_command_events()
+        );
     }
 }

@@ -106,17 +106,17 @@ pub async fn publish(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKi
     if cx.shared().pubsub.lock().matching_cost(kind, args.get(1)) > MATCHING_COST_MAX {
         return Err(CHANNEL_TOO_LONG);
     }
+    let queued = &cx.shared().queued_subscriptions;
     if let Some(transaction) = cx.transaction() {
+        if cx.is_from_script() {
+            queued.wait_for_unread_input(cx.node(), transaction.started_at().mono).await;
+        }
         transaction.state.queue_message(cx, kind, args.get(1), args.get(2));
         return Ok(number(channels::recipient_count(cx.worker(), cx.shared(), kind, args.get(1)).await));
     }
-    let queued = &cx.shared().queued_subscriptions;
-    if cx.node().client_worker_count() > 1
-        && cx.shared().pubsub.lock().recipients(kind, args.get(1)).recipient_count == 0
-    {
-        queued.wait_for_unread_input(cx.node()).await;
-    }
-    queued.wait(cx.client_id, || cx.worker().now().mono).await;
+    let received_at = cx.connection().and_then(|connection| connection.session.borrow().first_publish_at);
+    queued.wait_for_unread_input(cx.node(), received_at.unwrap_or_else(|| cx.node().now().mono)).await;
+    queued.wait(cx.node(), cx.client_id).await;
     let subscriber_count =
         channels::Publisher::new(cx.worker(), cx.shared()).publish((kind, args.get(1)), args.get(2)).await?;
     Ok(number(subscriber_count))

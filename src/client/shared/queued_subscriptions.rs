@@ -62,12 +62,14 @@ impl QueuedSubscriptions {
         node.client_worker_count() > 1 && self.polled_since_us.load(Ordering::Acquire) <= time.0
     }
 
-    /// Waits until all workers of `node` have read the input that has arrived by now. This wakes every worker, so
-    /// it is done only for a message that would otherwise reach no subscriber.
-    pub async fn wait_for_unread_input(&self, node: &Node) {
-        let called_at = node.now().mono;
+    /// Waits until all workers of `node` have read the input that had arrived by `time`. A round wakes every
+    /// worker, and serves all publishers whose input had arrived before it began.
+    pub async fn wait_for_unread_input(&self, node: &Node, time: MonoMicros) {
+        if !self.may_have_unread_input(node, time) {
+            return;
+        }
         let _guard = self.poll_lock.lock().await;
-        if !self.may_have_unread_input(node, called_at) {
+        if !self.may_have_unread_input(node, time) {
             return;
         }
         let (started_at, (sender, mut receiver)) = (node.now().mono, mpsc::channel::<()>(1));
@@ -108,11 +110,10 @@ impl QueuedSubscriptions {
         clients.iter().any(|(client_id, queued_at)| (*queued_at, *client_id) < own)
     }
 
-    /// Waits for the subscriptions that are now queued ahead of the messages of `publisher_id`. `now` reads the
-    /// clock.
-    pub async fn wait(&self, publisher_id: u64, now: impl Fn() -> MonoMicros) {
-        let started_at = now();
-        while self.must_wait(publisher_id, started_at, now()) {
+    /// Waits for the subscriptions that are now queued on `node` ahead of the messages of `publisher_id`.
+    pub async fn wait(&self, node: &Node, publisher_id: u64) {
+        let started_at = node.now().mono;
+        while self.must_wait(publisher_id, started_at, node.now().mono) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
