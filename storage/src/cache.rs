@@ -8,11 +8,12 @@
 //! *engine* is the storage engine behind the cache, normally RocksDB.
 //!
 //! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, and then
-//!   calls [`RowCache::finish`] for each row. That call raises the mark and, under the stripe lock, merges
+//!   calls [`Committer::finish`] for each row. That call raises the mark and, under the stripe lock, merges
 //!   the row into the key's entry, if there is one. If there is none, a register row (a string value or a
 //!   tombstone) creates an entry, but only if its version is above the previous mark and no other row of the
 //!   group is in flight. The row is then provably the key's newest, and it supersedes all counter and sibling
-//!   cells.
+//!   cells. Consecutive rows of one key are finished under one acquisition of the lock, so that readers see all
+//!   of them or none.
 //! - **Miss.** A reader takes a [`FillLease`], reads the engine, and caches the record only if no row of the
 //!   group was in flight when it took the lease, and no commit in the group has begun since. The record that
 //!   it has read is then still current.
@@ -43,6 +44,7 @@
 //! For each write, the cache also reports the change in the key's *effective expiry*: the time from which the
 //! key no longer exists for reads. The store needs these reports for its [key counts](crate::key_counts).
 
+mod committer;
 mod elements;
 mod entry;
 mod group;
@@ -56,6 +58,7 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as TableEntry;
 use parking_lot::{Mutex, MutexGuard};
 
+use self::committer::Committer;
 use self::entry::{Entry, encode_row, merge_into, put_entry_key};
 use self::group::{GROUPS_PER_STRIPE, Group, GroupLocation, STRIPES};
 use self::key_filter::KeyFilter;
@@ -63,7 +66,7 @@ use self::loading::CurrentLoad;
 use crate::elements::ElementKind;
 use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
-use crate::record::{Collection, EffectiveExpiry, Record, RecordBuilder};
+use crate::record::{Collection, Record, RecordBuilder};
 use crate::row::{Cell, Row};
 use crate::version::Version;
 use crate::visibility::Visibility;
@@ -258,60 +261,9 @@ impl RowCache {
         self.key_filter.has_bits(hash)
     }
 
-    /// Finishes the commit of `row`, which has been written to the engine. Returns the change in the key's
-    /// effective expiry, or `None` if the expiry is known to be unchanged. `visibility` determines which rows
-    /// are hidden, for example by `FLUSHDB`. `scratch` is a reusable buffer.
-    pub(crate) fn finish(
-        &self,
-        hash: u64,
-        lease: WriteLease,
-        row: &Row<'_>,
-        visibility: &Visibility,
-        scratch: &mut Vec<u8>,
-    ) -> Option<ExpiryTransition> {
-        let location = GroupLocation::of(hash);
-        let group = &self.groups[location.group];
-        let mut stripe = self.stripes[location.stripe].lock();
-        self.forward_to_load(hash, row);
-        let finished = group.rows_finished.fetch_add(1, Ordering::SeqCst) + 1;
-        let is_above_mark = group.raise_mark(row.version);
-        let started = group.rows_started.load(Ordering::SeqCst);
-        let is_newest = is_above_mark && started == finished && row.cell == Cell::Register;
-        let is_complete_record =
-            is_newest || lease.is_new_key && lease.started_if_sole_writer == Some(started);
-        let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_complete_record, visibility, scratch);
-        let transition = self.with_element_accounting(&mut stripe, merge);
-        if self.is_loading.load(Ordering::Relaxed) {
-            self.try_insert_loaded(&mut stripe, &location);
-        }
-        let transition = transition.unwrap_or_else(|| ExpiryTransition {
-            before: lease.is_new_key.then_some(EffectiveExpiry::ABSENT),
-            after: EffectiveExpiry::from_row(row, visibility.flush_version(row.key.db)),
-        });
-        (transition.before != Some(transition.after)).then_some(transition)
-    }
-
-    /// Like [`RowCache::finish`], for a register row that is too long to cache. Removes the key's entry.
-    pub(crate) fn finish_long_string(
-        &self,
-        hash: u64,
-        lease: WriteLease,
-        row: &Row<'_>,
-        flush_version: Version,
-    ) -> Option<ExpiryTransition> {
-        let location = GroupLocation::of(hash);
-        let mut stripe = self.stripes[location.stripe].lock();
-        self.forward_to_load(hash, row);
-        let group = &self.groups[location.group];
-        group.raise_mark(row.version);
-        group.rows_finished.fetch_add(1, Ordering::SeqCst);
-        self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, row.key));
-        // The previous expiry is reported as unknown, so the store will have to recount the keys of the slot.
-        // That is cheap, because a store that is filled with such long values has few keys.
-        Some(ExpiryTransition {
-            before: lease.is_new_key.then_some(EffectiveExpiry::ABSENT),
-            after: EffectiveExpiry::from_row(row, flush_version),
-        })
+    /// Returns a handle through which a thread finishes the rows of one commit.
+    pub(crate) fn committer(&self) -> Committer<'_> {
+        Committer::new(self)
     }
 
     /// If a large collection is being loaded, passes the committed `row` to that load (see [`loading`]).

@@ -18,7 +18,7 @@ use crate::version::{Hlc, UnixMillis};
 struct Model {
     /// All rows that have been written to the engine, merged into one record per key.
     written: HashMap<usize, Record>,
-    /// The written rows whose commit has finished, that is, for which `RowCache::finish` has been called.
+    /// The written rows whose commit has finished, that is, for which `Committer::finish` has been called.
     finished: HashMap<usize, Record>,
     /// Deleted rows that readers may still see until their deletion ends.
     being_deleted: HashMap<usize, Record>,
@@ -221,7 +221,7 @@ impl World {
             }
             Operation::Write { rows, leases, next_row, .. } => {
                 let (key, row) = rows[next_row];
-                self.cache.finish(
+                self.cache.committer().finish(
                     hash(key),
                     leases[next_row],
                     &row,
@@ -425,7 +425,7 @@ fn the_cache_stays_within_its_memory_budget() {
             body: Body::Value(&value),
         };
         let lease = cache.begin(row.key.hash64(), true);
-        cache.finish(row.key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
+        cache.committer().finish(row.key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
     }
     let [.., entries, bytes] = cache.stats();
     assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "the cache exceeds its budget: {bytes} bytes");
@@ -443,7 +443,7 @@ fn an_entry_that_grows_beyond_the_size_limit_is_evicted() {
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(&value) };
         let lease = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
+        cache.committer().finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
         match cache.get(key) {
             Lookup::Hit(record) => assert!(should_be_cached && record == Record::from_row(&row)),
             Lookup::Miss(_) | Lookup::Absent => assert!(!should_be_cached, "version {hlc}"),
@@ -461,7 +461,7 @@ fn a_record_that_was_read_is_unaffected_by_later_writes_to_its_cache_entry() {
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"same length") };
         let lease = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
+        cache.committer().finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
         let Lookup::Hit(record) = cache.get(key) else { panic!("not cached") };
         records_read.push(record);
     }
@@ -476,7 +476,7 @@ fn prefetching_never_blocks_and_leaves_the_cache_statistics_unchanged() {
     let version = Version { hlc: Hlc(1), node: 1 };
     let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
     let lease = cache.begin(key.hash64(), false);
-    cache.finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
+    cache.committer().finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
     let stats_before = cache.stats();
     // Alternate between the cached key and a hash whose stripe is locked, and pass more hashes than
     // `PREFETCH_KEYS_MAX`.

@@ -171,6 +171,7 @@ impl Store {
         let visibility = self.visibility();
         let mut expiry_transitions = Vec::new();
         let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
+        let mut committer = self.cache.committer();
         for chunk in chunks {
             self.prefetch_for_write(chunk.clone().map(|staged_row| staged_row.hash));
             for staged_row in chunk {
@@ -181,14 +182,14 @@ impl Store {
                     self.timestamp_bounds.record_write(staged_row.hash, row.version.hlc);
                 }
                 let expiry_transition = if is_in_parts {
-                    self.cache.finish_long_string(
+                    committer.finish_long_string(
                         staged_row.hash,
                         staged_row.lease,
                         &row,
                         visibility.flush_version(row.key.db),
                     )
                 } else {
-                    self.cache.finish(staged_row.hash, staged_row.lease, &row, &visibility, scratch)
+                    committer.finish(staged_row.hash, staged_row.lease, &row, &visibility, scratch)
                 };
                 if let Some(previous) = expiry_transition.and_then(|transition| transition.before) {
                     self.expiry_log.record_write(&row, previous);
@@ -197,6 +198,7 @@ impl Store {
                     .extend(expiry_transition.map(|transition| (row.key.slot(), row.key.db, transition)));
             }
         }
+        drop(committer);
         // This memory fence gives two guarantees. First, if a concurrent read-modify-write has read its key
         // without seeing these rows, the caller of this commit detects that when it later calls
         // `may_have_newer_rmw` (see `TimestampBounds::begin_rmw`). Second, if another thread starts to poll

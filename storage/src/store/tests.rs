@@ -32,6 +32,25 @@ fn commit(store: &Store, rows: &[Row<'_>]) -> Result<(), StorageError> {
 }
 
 #[test]
+fn the_rows_of_one_key_in_a_commit_become_visible_together() {
+    let store = Store::in_memory();
+    let reset_and_increment = |hlc| {
+        let reset = row(b"k", hlc, Body::Tombstone);
+        let increment = row(b"k", hlc + 1, Body::Counter { base: reset.version, sum: 5 });
+        commit(&store, &[reset, Row { cell: Cell::Counter { actor: 1 }, ..increment }]).unwrap();
+    };
+    let is_live = || store.read(KeyRef::new(0, b"k")).unwrap().is_live(UnixMillis(0));
+    reset_and_increment(1);
+    assert!(is_live());
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| (1..20_000).for_each(|round| reset_and_increment(1 + 2 * round)));
+        while !writer.is_finished() {
+            assert!(is_live());
+        }
+    });
+}
+
+#[test]
 fn a_failed_write_poisons_the_store() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
