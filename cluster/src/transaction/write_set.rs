@@ -15,7 +15,7 @@ use hashbrown::HashTable;
 
 use super::TransactionPart;
 use crate::key::KeyBuf;
-use crate::rmw::{self, Rmw, RmwError, RmwReply, limits};
+use crate::rmw::{self, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, limits};
 use crate::topology::DatabaseRange;
 
 pub use remote::Evaluation;
@@ -160,9 +160,18 @@ impl WriteSet {
         };
         // If the RMW expands a sparse string, the expanded copy must not stay in the row cache.
         let detached = entry.current.elements().map(|_| entry.current.clone().detach_from_cache());
-        let effect =
+        let mut effect =
             rmw::apply_in_transaction(rmw, detached.as_ref().unwrap_or(&entry.current), env.now, actor)?;
         drop(detached);
+        if let (Rmw::Add { .. }, RmwReply::Integer(sum), Some(_)) = (rmw, &effect.reply, &effect.row)
+            && entry.written_rows.register().is_some()
+        {
+            // Replace the transaction's own register row instead of adding a counter row to it. A quorum read
+            // may return a register row without the later increments, so that row must hold a committed value.
+            let (value, condition, expiry) = (sum.to_string(), SetCondition::Always, ExpiryChange::Keep);
+            let set = Rmw::Set { value: value.as_bytes(), encoding: None, condition, expiry, get: false };
+            effect.row = rmw::apply_in_transaction(&set, &entry.current, env.now, actor)?.row;
+        }
         if let Some(row) = effect.row {
             let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;
             limits::check_repeated_name_bytes(repeated_name_bytes)?;
@@ -272,7 +281,7 @@ mod tests {
     use gyre_storage::{ElementKind, Hlc, ValueView};
 
     use super::*;
-    use crate::rmw::{ExpiryChange, SetCondition, put_command};
+    use crate::rmw::put_command;
 
     const NOW: UnixMillis = UnixMillis(1_000);
 
@@ -319,13 +328,13 @@ mod tests {
             run(&mut write_set, b"s", &Rmw::Collection { commands: &add }).unwrap();
         }
         assert_eq!(run(&mut write_set, b"s", &Rmw::Add { delta: 1 }), Err(RmwError::WrongType));
-        assert_eq!(write_set.get(key_ref(b"n")).unwrap().view(NOW), Some(ValueView::Integer(3)));
+        assert_eq!(write_set.get(key_ref(b"n")).unwrap().view(NOW), Some(ValueView::Bytes(b"3")));
         let mut parts = write_set.take_parts();
         parts.sort_by(|part, other| part.key().key.cmp(other.key().key));
         let stored = [record_of(b"5"), record_of(b"x"), Record::ABSENT];
         let merged: Vec<Record> =
             parts.iter().zip(&stored).map(|(part, stored)| stored.merge(&part.rows)).collect();
-        assert_eq!(merged[0].view(NOW), Some(ValueView::Integer(3)));
+        assert_eq!(merged[0].view(NOW), Some(ValueView::Bytes(b"3")));
         assert_eq!(merged[2].elements().unwrap().len(ElementKind::Set), 2);
         assert!(merged[1] == stored[1] && parts[1].rows.is_absent());
         assert!(parts.iter().zip(&stored).all(|(part, stored)| part.read_digest == stored.digest()));
@@ -339,6 +348,20 @@ mod tests {
         run(&mut write_set, b"n", &set(b"1")).unwrap();
         let cells: Vec<_> = write_set.take_parts()[0].rows.rows(key).map(|row| row.cell).collect();
         assert_eq!(cells, [gyre_storage::Cell::Register]);
+    }
+
+    #[test]
+    fn an_increment_of_a_value_that_the_transaction_has_written_replaces_that_value() {
+        let (key, expiry) = (KeyRef::new(0, b"n"), UnixMillis(9_000));
+        let expiring_set = Rmw::set(b"100", SetCondition::Always, Some(expiry));
+        for (first, value, expiry) in [(expiring_set, &b"105"[..], Some(expiry)), (Rmw::Delete, b"5", None)] {
+            let mut write_set = WriteSet::default();
+            write_set.add_to_read_set(key, record_of(b"1"));
+            run(&mut write_set, b"n", &first).unwrap();
+            run(&mut write_set, b"n", &Rmw::Add { delta: 5 }).unwrap();
+            let rows = write_set.take_parts().remove(0).rows;
+            assert_eq!(rows, Record::from_register(rows.base(), expiry, Some(value)));
+        }
     }
 
     #[test]

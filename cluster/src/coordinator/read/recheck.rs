@@ -9,6 +9,10 @@
 //! rereads each replica that lacked W2, and extends the merged record with the rows that are older than W2.
 //! The coordinator ignores newer rows, which could introduce new gaps. One limitation remains: if a newer row
 //! has already overwritten the element that W1 wrote, the result still lacks W1.
+//!
+//! A counter is an exception: a newer register row (from `SET` or `DEL`) discards the increments that the
+//! merged record may lack, so the result includes that row. This is safe only if the row is a complete write. If
+//! the key has elements as well, the row may be the first half of a transaction, and the merge starts over.
 
 use gyre_storage::{Cell, KeyRef, Record, RecordBuilder};
 
@@ -22,9 +26,14 @@ impl ReadRound {
     pub(super) fn merge(&mut self, cx: &mut Context<'_>) -> Option<Record> {
         let records = self.replies.iter().filter_map(ReplicaReply::record);
         if let Some(first_merge) = self.first_merge.take() {
-            let add_preceding_rows =
-                |merged: Record, record| merged.merge(&preceding_rows(record, &first_merge, cx.key));
-            return Some(records.fold(first_merge.clone(), add_preceding_rows));
+            let may_split_write =
+                |record| replaces_counter(record, &first_merge) && record.elements().is_some();
+            if !records.clone().any(may_split_write) {
+                let add_preceding_rows =
+                    |merged: Record, record| merged.merge(&preceding_rows(record, &first_merge, cx.key));
+                return Some(records.fold(first_merge.clone(), add_preceding_rows));
+            }
+            self.last_read_mask = 0;
         }
         let merged = records.fold(Record::ABSENT, |all, record| all.merge(record));
         if !merged.has_counters() && merged.elements().is_none() {
@@ -54,16 +63,20 @@ impl ReadRound {
     }
 }
 
-/// The rows of `record` that `merged` lacks and that are older than the newest row of `merged`. For a
-/// counter, the result also includes the register row, even if that row is newer. The reason is that `merged`
-/// may lack the value to which its increments were added, and the newer register row may have overwritten
-/// that value, so that no replica can supply it any more. A register row cannot introduce a gap, because it
-/// depends on no earlier row.
+/// Whether `merged` is a counter, and `record` has a register row that is newer than all of its rows.
+fn replaces_counter(record: &Record, merged: &Record) -> bool {
+    merged.counters().any(|cell| cell.base >= merged.base()) && record.base() > merged.newest_version()
+}
+
+/// The rows of `record` that `merged` lacks and that are older than the newest row of `merged`, and the register
+/// row if it [replaces a counter](replaces_counter). A register row cannot introduce a gap, because it depends
+/// on no earlier row.
 fn preceding_rows(record: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     let (newest_version, mut rows) = (merged.newest_version(), RecordBuilder::default());
+    let needs_register = replaces_counter(record, merged);
     record
         .rows_missing_in(merged, key)
-        .filter(|row| row.version < newest_version || row.cell == Cell::Register && merged.has_counters())
+        .filter(|row| row.version < newest_version || row.cell == Cell::Register && needs_register)
         .for_each(|row| rows.add(&row));
     rows.build()
 }

@@ -399,8 +399,10 @@ fn read_during_writes(local_before: Record, local_after: Record, peer_record: &R
     let tag = harness.read(QUORUM);
     let peer = harness.shell.sent[0].to.0;
     harness.shell.record = Some(local_after);
-    for _round in 0..3 {
-        harness.reply_as_replica(peer, peer_record);
+    for _round in 0..4 {
+        if harness.is_pending(tag) {
+            harness.reply_as_replica(peer, peer_record);
+        }
     }
     harness.outcome(tag)
 }
@@ -421,17 +423,32 @@ fn a_read_does_not_return_an_increment_without_the_value_to_which_it_was_added()
     }
 }
 
+/// A hash in which each of the fields `numbers` was written with its number as the version.
+fn fields(numbers: &[u8]) -> Record {
+    numbers.iter().fold(Record::ABSENT, |all, &number| {
+        let mut patch = Patch::default();
+        patch.put(ElementId { kind: ElementKind::Hash, raw: number.into() }, &[number], b"value");
+        let (key, patch, version) = (KeyRef::new(0, b"k"), patch.into_bytes(), version(number.into()));
+        let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
+        all.merge(&Record::from_row(&row))
+    })
+}
+
+#[test]
+fn a_read_does_not_return_the_deletion_of_a_key_without_the_elements_that_replace_it() {
+    // During the read, one transaction deletes the key (version 5), and writes field 6.
+    let deletion = |at| Record::from_register(version(at), None, None);
+    let (increment, after_transaction) = (counter(7, 2, version(1), 2), deletion(5).merge(&fields(&[6])));
+    let (old_value, hash) = (value(1, b"55"), increment.merge(&deletion(3)).merge(&fields(&[4])));
+    let outcome =
+        read_during_writes(old_value.clone(), after_transaction.clone(), &old_value.merge(&increment));
+    assert_eq!(outcome, Outcome::Record(increment.merge(&after_transaction)));
+    // A hash that was once a counter still has the superseded increment.
+    assert_eq!(read_during_writes(old_value, after_transaction, &hash), Outcome::Record(hash));
+}
+
 #[test]
 fn a_read_does_not_return_an_element_without_the_elements_written_before_it() {
-    let fields = |numbers: &[u8]| {
-        numbers.iter().fold(Record::ABSENT, |all, &number| {
-            let mut patch = Patch::default();
-            patch.put(ElementId { kind: ElementKind::Hash, raw: number.into() }, &[number], b"value");
-            let (key, patch, version) = (KeyRef::new(0, b"k"), patch.into_bytes(), version(number.into()));
-            let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
-            all.merge(&Record::from_row(&row))
-        })
-    };
     // The fields were written in ascending order. Field 5 arrived during the read, but neither replica has
     // field 4. Field 5 is left out of the result, which would otherwise have a gap.
     let outcome = read_during_writes(fields(&[1]), fields(&[1, 2, 3, 5]), &fields(&[1, 3]));

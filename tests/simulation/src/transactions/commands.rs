@@ -60,6 +60,13 @@ impl<H: AttemptHost> AttemptKeyspace<'_, H> {
                 self.call(format!("SET {key} {sum}")).await?;
                 Ok(Reply::Integer(sum))
             }
+            // Like `add`, but first writes a negative value, which no other client must ever read.
+            ["add-in-steps", _, key, delta] => {
+                let old = integer_in(&self.call(format!("GET {key}")).await?);
+                self.call(format!("SET {key} -1")).await?;
+                self.call(format!("INCRBY {key} {}", old + 1)).await?;
+                self.call(format!("INCRBY {key} {delta}")).await
+            }
             // Sets the key, and replies with its old and new versions so that lost updates can be detected.
             ["overwrite", _, key, value] => {
                 let read = self.read(0, key.as_bytes()).await?.newest_version();

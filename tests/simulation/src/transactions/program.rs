@@ -193,7 +193,8 @@ impl Program {
             }
             Program::Deposit { amount, .. } => vec![format!("INCRBY {key} {amount}")],
             Program::IncrementSequence | Program::IncrementSequenceInMulti => vec![format!("INCR {key}")],
-            Program::IncrementSequenceByScript => vec![format!("EVAL add 1 {key} 1")],
+            Program::IncrementSequenceByScript if id.is_multiple_of(2) => vec![format!("EVAL add 1 {key} 1")],
+            Program::IncrementSequenceByScript => vec![format!("EVAL add-in-steps 1 {key} 1")],
             Program::PushJob => vec![format!("RPUSH {key} {value}")],
             Program::SetRegister { .. } => vec![format!("SET {key} {value}")],
         }
