@@ -7,7 +7,8 @@
 //!
 //! While a large row is waiting or being written, the coordinator that requested the write is notified of
 //! progress, so that the request does not time out. Smaller rows may overtake a large one. That is harmless,
-//! because storing the same rows in any order gives the same result.
+//! because storing the same rows in any order gives the same result. However, the rows that one transaction
+//! writes to a key must become visible together, so they all count as one large row.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -19,7 +20,8 @@ use gyre_cluster::coordinator::{CompletionTag, Shell as _};
 use gyre_cluster::message::{Message, Reason};
 use gyre_cluster::node::NodeId;
 use gyre_storage::{
-    Batch, Body, Cell, KeyRef, REPEATED_NAME_BYTES_MAX, Row, StorageError, Store, UnixMillis, Version,
+    Batch, Body, Cell, KeyRef, REPEATED_NAME_BYTES_MAX, Record, Row, StorageError, Store, UnixMillis,
+    Version, repeated_name_bytes,
 };
 
 use crate::peer::link::time_to_store;
@@ -37,12 +39,21 @@ pub struct LargeRow {
     completion: CompletionTag,
     db: u8,
     key: Vec<u8>,
-    cell: Cell,
+    /// The highest version in `content`.
     version: Version,
-    expiry: Option<UnixMillis>,
-    value: Bytes,
+    content: Content,
     /// The nodes for which to store a hint with the row.
     hint_targets: Vec<NodeId>,
+}
+
+enum Content {
+    Row {
+        cell: Cell,
+        expiry: Option<UnixMillis>,
+        value: Bytes,
+    },
+    /// Several rows of the key.
+    Record(Record),
 }
 
 impl LargeRow {
@@ -51,16 +62,27 @@ impl LargeRow {
     /// `completion` identifies the write when its result is reported to the coordinator.
     pub fn of(completion: CompletionTag, row: &Row<'_>, buffers: &mut SharedBuffers) -> Option<LargeRow> {
         let Body::Value(value) = row.body else { return None };
-        (value.len() + row.repeated_name_bytes() >= LARGE_VALUE_BYTES).then(|| LargeRow {
-            completion,
-            db: row.key.db,
-            key: row.key.key.to_vec(),
-            cell: row.cell,
-            version: row.version,
-            expiry: row.expiry,
-            value: buffers.share(value),
-            hint_targets: Vec::new(),
+        (value.len() + row.repeated_name_bytes() >= LARGE_VALUE_BYTES).then(|| {
+            let content = Content::Row { cell: row.cell, expiry: row.expiry, value: buffers.share(value) };
+            LargeRow::new(completion, row.key, row.version, content)
         })
+    }
+
+    /// Like [`LargeRow::of`], for all `rows` of `key`. Returns `None` for a single register row.
+    pub fn of_record(completion: CompletionTag, key: KeyRef<'_>, rows: &Record) -> Option<LargeRow> {
+        (!rows.is_register_only() && rows.bytes() + name_bytes(key, rows) >= LARGE_VALUE_BYTES)
+            .then(|| LargeRow::new(completion, key, rows.newest_version(), Content::Record(rows.clone())))
+    }
+
+    fn new(completion: CompletionTag, key: KeyRef<'_>, version: Version, content: Content) -> LargeRow {
+        LargeRow { completion, db: key.db, key: key.key.to_vec(), version, content, hint_targets: Vec::new() }
+    }
+
+    fn bytes(&self) -> usize {
+        match &self.content {
+            Content::Row { value, .. } => value.len(),
+            Content::Record(rows) => rows.bytes(),
+        }
     }
 
     /// Adds a hint for `target` to be stored with the row. The hint says that `target` has missed the write
@@ -76,24 +98,38 @@ impl LargeRow {
 
     /// Commits the row.
     fn commit(&self, store: &Store) -> Result<(), StorageError> {
-        let key = KeyRef::new(self.db, &self.key);
-        let LargeRow { cell, version, expiry, .. } = *self;
-        let mut batch = store.batch();
-        let row = Row { key, cell, version, expiry, body: Body::Value(&self.value) };
-        if row.repeated_name_bytes() > REPEATED_NAME_BYTES_MAX {
+        let (key, version, mut batch) = (KeyRef::new(self.db, &self.key), self.version, store.batch());
+        match &self.content {
+            Content::Row { cell, expiry, value } => {
+                let row = Row { key, cell: *cell, version, expiry: *expiry, body: Body::Value(value) };
+                // As below. Only a faulty peer can send such a patch.
+                if row.repeated_name_bytes() > REPEATED_NAME_BYTES_MAX {
+                    store.push_in_batches(&mut batch, row.element_rows())?;
+                } else {
+                    batch.push_shared(&row, Arc::new(value.clone()));
+                }
+            }
             // The key name is stored with every element, and together these copies are too large for one
-            // batch. A row that is split over several batches is not written atomically. That is acceptable
-            // because only a row sent by a repair can reach this branch: a client's write, which must be
-            // atomic, is rejected if it exceeds this limit.
-            store.push_in_batches(&mut batch, row.element_rows())?;
-        } else {
-            batch.push_shared(&row, Arc::new(self.value.clone()));
+            // batch. Rows that are split over several batches are not written atomically. That is acceptable
+            // because only a repair can reach this branch: a client's write, which must be atomic, is rejected
+            // if it exceeds this limit.
+            Content::Record(rows) if name_bytes(key, rows) > REPEATED_NAME_BYTES_MAX => {
+                store.push_in_batches(&mut batch, rows.rows(key))?;
+            }
+            Content::Record(rows) => rows.for_each_row(key, |row| batch.push(row)),
         }
         for target in &self.hint_targets {
             store.add_hint(&mut batch, target.0, key, version);
         }
         store.commit_with_backpressure(&mut batch)
     }
+}
+
+/// The bytes that the elements in `rows` take on disk because each of them repeats the name of `key`.
+fn name_bytes(key: KeyRef<'_>, rows: &Record) -> usize {
+    // Short names do not count, so the elements of most keys need not be counted.
+    let elements = rows.elements().filter(|_| repeated_name_bytes(key.key, 1) > 0);
+    elements.map_or(0, |elements| repeated_name_bytes(key.key, elements.rows().count()))
 }
 
 /// Interval between progress notifications to the coordinator that is waiting for a request.
@@ -154,7 +190,7 @@ pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
     let node = worker.node();
     let guard = with_commit_progress(&worker, completion, node.large_row_lock.lock()).await;
     if let CompletionTag::Op(request) = completion {
-        let store_time = time_to_store(row.value.len());
+        let store_time = time_to_store(row.bytes());
         worker.step(|tick| tick.core.extend_deadline(request, tick.now.mono + store_time));
     }
     let keys_with_waiters = node.wait_queues.keys_with_waiters(std::iter::once(hash));

@@ -303,6 +303,10 @@ impl coordinator::Shell for WorkerShell {
         self.batch_entries.push(BatchEntry::row(completion, row));
     }
 
+    fn apply_if_large(&mut self, completion: CompletionTag, key: KeyRef<'_>, rows: &Record) -> bool {
+        LargeRow::of_record(completion, key, rows).map(|large| self.large_rows.push(large)).is_some()
+    }
+
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed_version: Version) {
         if self.large_rows.last_mut().is_some_and(|row| row.try_add_hint(target, key, missed_version)) {
             return;

@@ -48,6 +48,37 @@ fn a_key_is_never_absent_while_restore_changes_its_type() {
 }
 
 #[test]
+fn a_plain_read_never_sees_a_key_between_two_commands_of_a_transaction() {
+    let cluster = Cluster::start_with(3, &["--workers", "2", "--quorum-mode", "strict"]);
+    let large_field = format!("HSET k f 1 large {}", "x".repeat(200_000));
+    // The cases share one key, so that the later ones also find the superseded counter cells of the earlier ones.
+    for (first, second, probe) in [
+        ("DEL k", "INCRBY k 5", "GET k"),
+        ("SET k 100", "DECRBY k 5", "GET k"),
+        ("DEL k", "HSET k f 1", "HGET k f"),
+        ("DEL k", "RPUSH k a b c", "LRANGE k 0 -1"),
+        ("DEL k", &large_field, "EXISTS k"),
+    ] {
+        let (mut writers, is_done) = (cluster.clients(), &AtomicBool::new(false));
+        let transaction = ["MULTI", first, second, "EXEC"].map(String::from);
+        writers[0].pipeline(&transaction);
+        let expected = &writers[0].run(probe);
+        thread::scope(|scope| {
+            for mut reader in cluster.clients() {
+                scope.spawn(move || {
+                    for _ in (0..1_000_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                        assert_eq!(reader.run(probe), *expected, "{probe} during {first}");
+                    }
+                });
+            }
+            let rounds = if second == large_field { 60 } else { 600 };
+            (0..rounds).for_each(|round| drop(writers[round % 3].pipeline(&transaction)));
+            is_done.store(true, Ordering::Relaxed);
+        });
+    }
+}
+
+#[test]
 fn a_script_queued_behind_a_slow_script_does_not_see_an_expired_key() {
     let cluster = Cluster::start(1);
     let (mut slow, mut client) = (cluster.client(0), cluster.client(0));

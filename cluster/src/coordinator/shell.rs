@@ -207,8 +207,15 @@ pub trait Shell {
 
     /// Adds `row` to the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) once
     /// the batch has committed or failed, unless the completion tag is [`CompletionTag::Ignored`]. The rows
-    /// of one event-loop iteration are committed together or in order.
+    /// of one event-loop iteration are committed together or in order, except that a large row may follow later.
     fn apply(&mut self, completion: CompletionTag, row: &Row<'_>);
+
+    /// Commits all `rows` of `key` in a batch of their own, if [`apply`](Shell::apply) might not add them all
+    /// to the current batch because of their size. A read could otherwise see only some of them. Returns
+    /// `false` if the caller must apply the rows. Otherwise the shell reports one result for all of them.
+    fn apply_if_large(&mut self, _completion: CompletionTag, _key: KeyRef<'_>, _rows: &Record) -> bool {
+        false
+    }
 
     /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint is added to the
     /// current batch, so it is stored together with the rows added before it. If the store has no room for

@@ -1,6 +1,6 @@
 //! Blocking read repair: stores the merged record on a quorum before the read returns it.
 
-use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, repeated_name_bytes};
+use gyre_storage::{KeyRef, Record, RecordBuilder};
 
 use super::{ReadPhase, ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
@@ -112,24 +112,10 @@ pub(crate) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId
     cx.send(node, &Message::MergeRows { request, key: cx.key, record: rows.clone() })
 }
 
-/// Each element row of a collection repeats the key's name. If those repetitions would exceed this many
-/// bytes, the rows are passed to the shell as one *patch* instead: a single row that holds many elements and
-/// contains the name once.
-const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
-
-/// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
-/// only the last row carries the tag `completion`: if it was committed, all of them were.
+/// Stores all of `rows` locally, in one batch. Only the last row therefore carries the tag `completion`.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, completion: CompletionTag, key: KeyRef<'_>, rows: &Record) {
-    // The first condition is a shortcut: `repeated_name_bytes` is always 0 for a short key name, so there is
-    // no need to count the rows.
-    if repeated_name_bytes(key.key, 1) > 0
-        && rows.elements().is_some_and(|elements| {
-            repeated_name_bytes(key.key, elements.rows().count()) > PATCH_THRESHOLD_BYTES
-        })
-    {
-        return rows.for_each_row(key, |row| {
-            shell.apply(if row.cell == Cell::Patch { completion } else { CompletionTag::Ignored }, row);
-        });
+    if shell.apply_if_large(completion, key, rows) {
+        return;
     }
     let mut rows = rows.rows(key).peekable();
     while let Some(row) = rows.next() {

@@ -303,10 +303,14 @@ impl CoordinatorState {
         }
         let parts = entry.intent.iter().filter(|_| steps.applies_rows).flat_map(|intent| &intent.parts);
         for part in parts.filter(|part| part.is_write()) {
-            part.rows.for_each_row(part.key(), |row| {
-                shell.apply(completion, row);
+            if shell.apply_if_large(completion, part.key(), &part.rows) {
                 result_count += 1;
-            });
+            } else {
+                part.rows.for_each_row(part.key(), |row| {
+                    shell.apply(completion, row);
+                    result_count += 1;
+                });
+            }
             // The coordinator normally sends the rows to the other replicas. If the transaction is being
             // recovered because the coordinator may have failed, or if this node is a fallback, store hints
             // so that hinted handoff delivers the rows.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::{CommitOp, DECIDE_ROUND, FIRST_ROWS_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState, Phase};
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Response, ResponseBody};
+use crate::coordinator::read::apply_rows;
 use crate::coordinator::shell::CompletionTag;
 use crate::coordinator::transaction::participant::Requester;
 use crate::level::QuorumStatus;
@@ -146,9 +147,8 @@ impl CommitOp {
             let key = part.key();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
             if cx.is_self(node) {
-                part.rows.for_each_row(key, |row| {
-                    cx.shell.apply(CompletionTag::Op(cx.op.request(requests.register_request())), row);
-                });
+                let completion = CompletionTag::Op(cx.op.request(requests.register_request()));
+                apply_rows(cx.shell, completion, key, &part.rows);
             } else {
                 let round = requests.register_request();
                 let request = cx.op.request(round);
