@@ -50,6 +50,7 @@ async fn wait_for_subscriptions(cx: &CommandContext, request: &Request) {
     }
     if publishes || has_script {
         queued.wait(node, cx.client_id).await;
+        queued.wait_for_confirmations(node).await;
     }
 }
 

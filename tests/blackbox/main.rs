@@ -38,6 +38,7 @@ mod repair;
 mod scripts;
 mod security;
 mod siblings;
+mod subscription_order;
 #[path = "../support/mod.rs"]
 mod support;
 mod tls;

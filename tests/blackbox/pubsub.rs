@@ -7,13 +7,13 @@ use crate::support::client::encode;
 use crate::support::cluster::Cluster;
 use crate::support::{Client, Reply, eventually_equals};
 
-fn bulk_strings(parts: &[&str]) -> Vec<Reply> {
+pub(crate) fn bulk_strings(parts: &[&str]) -> Vec<Reply> {
     parts.iter().map(|part| Reply::bulk(part)).collect()
 }
 
 /// Sends the subscribe or unsubscribe command `line`, and reads `name_count` confirmations, one for each
 /// channel or pattern. Returns the number of subscriptions that the last confirmation reports.
-fn update_subscriptions(client: &mut Client, line: &str, name_count: usize) -> i64 {
+pub(crate) fn update_subscriptions(client: &mut Client, line: &str, name_count: usize) -> i64 {
     client.send_raw(format!("{line}\r\n").as_bytes()).unwrap();
     let command = line.split(' ').next().unwrap().to_lowercase();
     let counts = (0..name_count).map(|_| {
@@ -24,7 +24,7 @@ fn update_subscriptions(client: &mut Client, line: &str, name_count: usize) -> i
     counts.last().unwrap()
 }
 
-fn next_message(client: &mut Client) -> Vec<Reply> {
+pub(crate) fn next_message(client: &mut Client) -> Vec<Reply> {
     match client.receive().unwrap() {
         Reply::Array(items) | Reply::Push(items) => items,
         other => panic!("not a message: {other:?}"),
@@ -404,62 +404,6 @@ fn every_expired_key_causes_a_notification_even_if_the_expiry_sweeper_rarely_run
 }
 
 #[test]
-fn publish_counts_a_subscriber_whose_subscribe_arrived_immediately_before() {
-    let cluster = Cluster::start_with(1, &["--workers", "1"]);
-    // In the last three pipelines, `SUBSCRIBE` is queued behind a command that cannot complete at once.
-    let pipelines = ["", "SET a 1\r\nGET a\r\n", "MSET a 1 b 2\r\n", "MULTI\r\nINCR a\r\nEXEC\r\nPING\r\n"];
-    for (round, earlier_commands) in pipelines.iter().cycle().take(12).enumerate() {
-        let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
-        publisher.run("PING");
-        subscriber.run("PING");
-        // The node reads both requests in the same iteration of its event loop.
-        cluster.nodes[0].freeze_and_wait();
-        subscriber.send_raw(format!("{earlier_commands}SUBSCRIBE c{round}\r\n").as_bytes()).unwrap();
-        publisher.send_raw(format!("PUBLISH c{round} first\r\n").as_bytes()).unwrap();
-        cluster.nodes[0].thaw();
-        assert_eq!(publisher.receive().unwrap(), Reply::Integer(1), "after {earlier_commands:?}");
-    }
-}
-
-#[test]
-fn publish_counts_a_first_subscriber_that_another_worker_serves() {
-    let cluster = Cluster::start_with(1, &["--workers", "4"]);
-    let mut publisher = cluster.client(0);
-    for round in 0..200 {
-        let mut subscriber = cluster.client(0);
-        subscriber.run("PING");
-        subscriber.send_raw(format!("SUBSCRIBE c{round}\r\n").as_bytes()).unwrap();
-        assert_eq!(publisher.run(&format!("PUBLISH c{round} first")), Reply::Integer(1), "round {round}");
-    }
-}
-
-#[test]
-fn no_kind_of_message_overtakes_a_subscribe_that_another_worker_has_yet_to_read() {
-    const CHANNEL: &str = "__keyevent@0__:lpush";
-    let cluster = Cluster::start_with(1, &["--workers", "4"]);
-    let (mut publisher, mut first_subscriber) = (cluster.client(0), cluster.client(0));
-    update_subscriptions(&mut first_subscriber, &format!("SUBSCRIBE {CHANNEL}"), 1);
-    for (event_classes, lines) in [
-        ("Ex", vec![format!("PUBLISH {CHANNEL} m")]),
-        ("Ex", vec!["MULTI".into(), format!("PUBLISH {CHANNEL} m"), "EXEC".into()]),
-        ("Ex", vec![format!("EVAL redis.call('publish',ARGV[1],'m') 0 {CHANNEL}")]),
-        ("El", vec!["LPUSH m a".into()]),
-        ("El", vec!["EVAL redis.call('lpush','m','a') 0".into()]),
-    ] {
-        publisher.run(&format!("CONFIG SET notify-keyspace-events {event_classes}"));
-        for round in 0..100 {
-            let mut subscriber = cluster.client(0);
-            subscriber.run("PING");
-            subscriber.send_raw(format!("SUBSCRIBE {CHANNEL}\r\n").as_bytes()).unwrap();
-            publisher.pipeline(&lines);
-            subscriber.receive().unwrap();
-            publisher.run(&format!("PUBLISH {CHANNEL} end"));
-            assert_eq!(next_message(&mut subscriber)[2], Reply::bulk("m"), "round {round} of {lines:?}");
-        }
-    }
-}
-
-#[test]
 fn key_misses_and_failed_bit_fields_cause_the_same_events_as_in_redis() {
     let cluster = Cluster::start_with(1, &["--notify-keyspace-events", "E$nm"]);
     let (mut client, mut subscriber) = (cluster.client(0), cluster.client(0));
@@ -482,65 +426,6 @@ fn key_misses_and_failed_bit_fields_cause_the_same_events_as_in_redis() {
             (event != "end").then(|| format!("{event} {}", message[3].clone().text()))
         };
         assert_eq!(Vec::from_iter(std::iter::from_fn(next_event)).join(", "), expected, "{line}");
-    }
-}
-
-#[test]
-fn transactions_scripts_and_events_wait_for_a_subscribe_that_is_queued_behind_a_transaction() {
-    let cluster = Cluster::start_with(1, &["--workers", "1", "--notify-keyspace-events", "El"]);
-    let script = "EVAL \"redis.call('publish',ARGV[1],'m')\" 0 __keyevent@0__:lpush\r\n";
-    for commands in ["MULTI\r\nPUBLISH __keyevent@0__:lpush m\r\nEXEC\r\n", script, "LPUSH m a\r\n"] {
-        let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
-        publisher.run("PING");
-        subscriber.run("PING");
-        cluster.nodes[0].freeze_and_wait();
-        // Each `MSET` waits for the `GET` before it, so `SUBSCRIBE` is queued for several commits.
-        let earlier_commands = "MSET a 1 b 2\r\nGET a\r\n".repeat(3);
-        subscriber
-            .send_raw(format!("{earlier_commands}SUBSCRIBE __keyevent@0__:lpush\r\n").as_bytes())
-            .unwrap();
-        publisher.send_raw(commands.as_bytes()).unwrap();
-        cluster.nodes[0].thaw();
-        (0..7).for_each(|_| drop(subscriber.receive().unwrap()));
-        assert_eq!(next_message(&mut subscriber)[2], Reply::bulk("m"), "{commands}");
-    }
-}
-
-#[test]
-fn a_pipelined_subscribe_takes_effect_while_earlier_commands_wait_for_other_nodes() {
-    let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "60000", "--request-timeout-ms", "120000"]);
-    let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
-    assert_eq!(subscriber.run("SET k v"), Reply::ok());
-    publisher.run("PING");
-    cluster.nodes[1..].iter().for_each(|node| node.freeze_and_wait());
-    let subscriptions: String = (1..=9).map(|number| format!("SUBSCRIBE c{number}\r\n")).collect();
-    subscriber.send_raw(format!("GET k\r\n{subscriptions}").as_bytes()).unwrap();
-    eventually_equals("the client has subscribed", &Reply::Integer(1), || publisher.run("PUBLISH c9 hello"));
-    cluster.nodes[1..].iter().for_each(|node| node.thaw());
-    assert_eq!(subscriber.receive().unwrap(), Reply::bulk("v"));
-    for count in 1..=9 {
-        assert_eq!(next_message(&mut subscriber)[2], Reply::Integer(count));
-    }
-    assert_eq!(next_message(&mut subscriber), bulk_strings(&["message", "c9", "hello"]));
-}
-
-#[test]
-fn no_message_follows_the_reply_to_unsubscribe_or_reset() {
-    let cluster = Cluster::start_with(1, &["--workers", "1"]);
-    let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
-    publisher.run("PING");
-    for command in ["UNSUBSCRIBE", "RESET"].repeat(5) {
-        update_subscriptions(&mut subscriber, "SUBSCRIBE c", 1);
-        // The node reads both requests in the same iteration of its event loop.
-        cluster.nodes[0].freeze_and_wait();
-        publisher.send_raw(b"PUBLISH c last\r\n").unwrap();
-        subscriber.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
-        cluster.nodes[0].thaw();
-        let recipient_count = publisher.receive().unwrap();
-        let message = Reply::Array(bulk_strings(&["message", "c", "last"]));
-        let received_count = (0..2).take_while(|_| subscriber.receive().unwrap() == message).count();
-        assert!(command == "RESET" || recipient_count == Reply::Integer(received_count.try_into().unwrap()));
-        assert_eq!(subscriber.run("ECHO next"), Reply::bulk("next"), "after {command}");
     }
 }
 

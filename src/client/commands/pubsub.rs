@@ -43,9 +43,12 @@ pub fn change_subscriptions(
     let (connections, worker) = (Rc::clone(&session.connections), Rc::clone(tick.worker));
     connections.sync_with_ring(tick);
     let result = apply_change(session, tick, (command, args), change);
+    let (reply, nodes) = result.unwrap_or_else(|error| (error.into(), BTreeSet::new()));
+    let unconfirmed = (matches!(change, SubscriptionChange::Add(_)) && !nodes.is_empty())
+        .then(|| connections.shared.queued_subscriptions.mark_unconfirmed(tick.now.mono));
     async move {
-        let (reply, nodes) = result.unwrap_or_else(|error| (error.into(), BTreeSet::new()));
         connections.confirm_subscriptions(&worker, nodes).await;
+        drop(unconfirmed);
         reply
     }
 }

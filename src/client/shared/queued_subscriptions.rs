@@ -3,9 +3,11 @@
 //! Redis runs all commands of a pipeline as soon as they arrive, and some clients therefore publish on one
 //! connection without waiting for the reply to `SUBSCRIBE` on another. In Gyre, that `SUBSCRIBE` may be *queued*
 //! behind earlier commands of its pipeline, which wait for other nodes or for the disk.
-//! Or it may still be in a socket that another worker has yet to read.
+//! Or it may still be in a socket that another worker has yet to read. A transaction may run on another node, so it
+//! also waits for the subscriptions that are *unconfirmed*: applied here, but possibly not on the other nodes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -30,10 +32,26 @@ const SEARCH_BYTES_MAX: usize = 16 << 10;
 pub struct QueuedSubscriptions {
     /// The clients that have a queued subscription, each with the time of its arrival.
     clients: Mutex<HashMap<u64, MonoMicros>>,
+    unconfirmed: Arc<UnconfirmedSet>,
     /// All workers have polled their sockets since this time, in monotonic microseconds.
     polled_since_us: AtomicU64,
     /// Held while the workers poll their sockets, so that concurrent publishers share the next round.
     poll_lock: tokio::sync::Mutex<()>,
+}
+
+/// The time and a random ID of each unconfirmed subscription.
+type UnconfirmedSet = Mutex<BTreeSet<(MonoMicros, u64)>>;
+
+/// Marks a subscription as unconfirmed until it is dropped.
+pub struct UnconfirmedGuard {
+    set: Arc<UnconfirmedSet>,
+    entry: (MonoMicros, u64),
+}
+
+impl Drop for UnconfirmedGuard {
+    fn drop(&mut self) {
+        self.set.lock().remove(&self.entry);
+    }
 }
 
 /// Whether the requests at the start of `input` include `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`. Only the first
@@ -87,6 +105,29 @@ impl QueuedSubscriptions {
         self.polled_since_us.store(started_at.0, Ordering::Release);
     }
 
+    /// Records that a subscription was announced to other nodes at `now`.
+    pub fn mark_unconfirmed(&self, now: MonoMicros) -> UnconfirmedGuard {
+        let entry = (now, rand::random());
+        self.unconfirmed.lock().insert(entry);
+        UnconfirmedGuard { set: Arc::clone(&self.unconfirmed), entry }
+    }
+
+    /// Whether a subscription that was announced by `time` is still unconfirmed at `now`, and still recent enough
+    /// to delay messages.
+    fn has_unconfirmed(&self, time: MonoMicros, now: MonoMicros) -> bool {
+        let unconfirmed = self.unconfirmed.lock();
+        let newest = unconfirmed.range(..=(time, u64::MAX)).next_back();
+        newest.is_some_and(|(announced_at, _)| now.since(*announced_at) < DELAY_MAX)
+    }
+
+    /// Waits until the other nodes have confirmed the subscriptions that `node` has announced so far.
+    pub async fn wait_for_confirmations(&self, node: &Node) {
+        let started_at = node.now().mono;
+        while self.has_unconfirmed(started_at, node.now().mono) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Records that a subscription of `client_id` was queued at `now`.
     pub fn insert(&self, client_id: u64, now: MonoMicros) {
         let mut clients = self.clients.lock();
@@ -130,6 +171,16 @@ mod tests {
         assert!(has_subscribe_command(b"SUBSCRIBE c\r\n"));
         assert!(!has_subscribe_command(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9\r\nsubscribe\r\n"));
         assert!(!has_subscribe_command(b"*1\r\n$11\r\nUNSUBSCRIBE\r\n"));
+    }
+
+    #[test]
+    fn an_unconfirmed_subscription_delays_only_later_transactions_and_only_briefly() {
+        let (queued, at) = (QueuedSubscriptions::default(), MonoMicros(10));
+        let guard = queued.mark_unconfirmed(at);
+        assert!(queued.has_unconfirmed(at, at));
+        assert!(!queued.has_unconfirmed(MonoMicros(9), at) && !queued.has_unconfirmed(at, at + DELAY_MAX));
+        drop(guard);
+        assert!(!queued.has_unconfirmed(at, at));
     }
 
     #[test]
