@@ -438,15 +438,19 @@ impl ReadRound {
         cx: &mut Context<'_>,
         is_usable: impl Fn(&ReplicaReply) -> bool,
     ) -> Option<bool> {
-        if self.is_quorum_met_by(&is_usable) {
-            return Some(true);
-        }
-        while !self.is_quorum_met_by(|reply| is_usable(reply) || reply.is_pending()) {
-            if !self.contact_another(cx, true) {
+        // Any contact can complete the quorum at once: the local store may reply immediately, and a hint holder
+        // that cannot be reached is no longer needed.
+        let mut has_spare_replica = true;
+        while !self.is_quorum_met_by(&is_usable) {
+            if self.is_quorum_met_by(|reply| is_usable(reply) || reply.is_pending()) {
+                return None;
+            }
+            if !has_spare_replica {
                 return Some(false);
             }
+            has_spare_replica = self.contact_another(cx, true);
         }
-        None
+        Some(true)
     }
 
     /// The record whose digest a quorum of the replies agrees on, if any.

@@ -87,6 +87,17 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
 }
 
 #[test]
+fn a_read_succeeds_if_the_last_node_that_it_needs_is_a_hint_holder_that_has_gone_down() {
+    let (mut harness, [live_replica, failed_replica], [hint_holder, _]) = harness();
+    harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[1]));
+    let tag = harness.read(QUORUM);
+    harness.reply_as_replica(live_replica, &Record::ABSENT);
+    harness.disconnect(hint_holder);
+    harness.disconnect(failed_replica);
+    assert_eq!(harness.outcome(tag), Outcome::Record(Record::ABSENT));
+}
+
+#[test]
 fn a_replica_that_reconnects_counts_as_stale_until_gossip_has_had_time_to_report_its_hint_holders() {
     let (mut harness, other_replicas, hint_holders) = harness();
     for node in other_replicas {
