@@ -139,7 +139,9 @@ fn wait_counts_both_live_replicas_after_a_write_at_level_one() {
 
 #[test]
 fn wait_ignores_a_frozen_non_replica_and_counts_the_fallback_of_a_dead_replica() {
-    let mut cluster = Cluster::start(5);
+    // Just after the start, a read also asks the frozen node for hints, and waits for one stall timeout. Each
+    // pause of the waiting worker restarts that wait, so it must be much shorter than the request timeout.
+    let mut cluster = Cluster::start_with(5, &["--stall-timeout-ms", "2500"]);
     let unaffected_tag =
         find_hash_tag(&cluster, |replica_nodes| !replica_nodes.contains(&4) && !replica_nodes.contains(&0));
     let unaffected_cases = cases(&cluster, &[0], &unaffected_tag);
