@@ -69,6 +69,11 @@ pub trait Environment {
         false
     }
 
+    /// Whether the command was queued by `MULTI`.
+    fn is_in_multi(&self) -> bool {
+        false
+    }
+
     /// Whether a script called the command.
     fn is_from_script(&self) -> bool {
         false

@@ -40,6 +40,12 @@ impl WatchedKey {
         WatchedKey { existed: true, ..WatchedKey::new(0, b"", &Record::ABSENT, UnixMillis(0)) }
     }
 
+    /// A flush hides the rows of a key that was created after `WATCH`, so that the key appears unchanged. If that
+    /// may have happened by `flush_version`, returns the timestamp after which a hidden row counts as a change.
+    pub fn hidden_write_threshold(&self, flush_version: Version) -> Option<Hlc> {
+        (!self.existed && flush_version.hlc > self.change_threshold).then_some(self.change_threshold)
+    }
+
     /// Whether the key has neither changed nor expired, given the latest flush version of its database.
     pub(crate) fn is_unchanged(&self, record: &Record, now: UnixMillis, flush_version: Version) -> bool {
         if record.is_live(now) != self.existed {

@@ -83,6 +83,8 @@ impl CommandContext {
             redirects_invalidations: false,
             effects: Rc::default(),
             transaction: None,
+            is_in_multi: false,
+            forwarded_by: None,
             is_from_script: false,
             user: Cell::new(None),
             request_id: 0,
@@ -100,10 +102,21 @@ impl CommandContext {
         CommandContext { levels, ..self.clone() }
     }
 
-    /// A copy of this context for a command that runs in `transaction`, as part of `request`.
-    pub fn within_transaction(&self, transaction: Rc<Attempt>, request: &Request) -> CommandContext {
-        let (request_id, needs_changed_keys) = (request.id, request.options.needs_changed_keys);
-        CommandContext { transaction: Some(transaction), request_id, needs_changed_keys, ..self.clone() }
+    /// A copy of this context for a command that runs in `attempt`, as part of `request`.
+    pub fn within_transaction(
+        &self,
+        attempt: Rc<Attempt>,
+        request: &Request,
+        is_in_multi: bool,
+    ) -> CommandContext {
+        CommandContext {
+            transaction: Some(attempt),
+            is_in_multi,
+            forwarded_by: request.forwarded_by.map(|forwarded_by| forwarded_by.node),
+            request_id: request.id,
+            needs_changed_keys: request.options.needs_changed_keys,
+            ..self.clone()
+        }
     }
 
     /// The ID of the transaction request that the command is part of, or 0 outside a transaction.

@@ -52,6 +52,10 @@ impl Environment for CommandContext {
         self.transaction().is_some()
     }
 
+    fn is_in_multi(&self) -> bool {
+        self.is_in_multi
+    }
+
     fn is_from_script(&self) -> bool {
         CommandContext::is_from_script(self)
     }

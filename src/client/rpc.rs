@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -24,8 +25,10 @@ use gyre_protocol::{Resp, Writer};
 use gyre_storage::{Hlc, KeyRef};
 
 use crate::client::acknowledgments::Acknowledgments;
+use crate::client::shared::queued_subscriptions::DELAY_MAX;
 use crate::client::state::CommandContext;
 use crate::worker::Worker;
+use crate::worker::disk::blocking;
 use crate::worker::node::Node;
 use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
 
@@ -61,6 +64,11 @@ pub const IS_AWAITED: &[u8] = b"is-awaited";
 /// The name of the RPC that makes a key's primary publish a pending `expired` event. The arguments are the
 /// key and its database.
 pub const NOTIFY_IF_EXPIRED: &[u8] = b"notify-if-expired";
+/// The name of the RPC that returns once the subscriptions that have reached a node are effective on all nodes.
+pub const WAIT_FOR_SUBSCRIPTIONS: &[u8] = b"wait-for-subscriptions";
+/// The name of the RPC that runs [`gyre_storage::Store::has_row_after`]. The arguments are the key, its database
+/// and the timestamp. An empty reply means no.
+pub const HAS_ROW_AFTER: &[u8] = b"has-row-after";
 
 /// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from
 /// the queue.
@@ -199,6 +207,32 @@ pub async fn is_awaited(cx: &CommandContext, node: NodeId, id: u64) -> bool {
         return cx.shared().awaited_transactions.contains(id);
     }
     call(cx.worker(), node, &[IS_AWAITED], [id]).await.is_some_and(|reply| !reply.is_empty())
+}
+
+/// Waits until the subscriptions that have reached `nodes` are effective on this node, but for no longer than
+/// [`DELAY_MAX`].
+pub async fn wait_for_subscriptions(worker: &Rc<Worker>, nodes: BTreeSet<NodeId>) {
+    let calls = nodes.into_iter().map(|node| call(worker, node, &[WAIT_FOR_SUBSCRIPTIONS], []));
+    let _ = tokio::time::timeout(DELAY_MAX, join_all(calls)).await;
+}
+
+/// Whether a reachable replica of `key` stores a row with a timestamp after `threshold`, even one that a flush
+/// hides.
+pub async fn has_row_after(worker: &Rc<Worker>, key: KeyRef<'_>, threshold: Hlc) -> bool {
+    let ask = async |replica: &NodeId| {
+        if *replica == worker.node().id {
+            return has_local_row_after(worker.node(), key.db, key.key.to_vec(), threshold).await;
+        }
+        let reply = call(worker, *replica, &[HAS_ROW_AFTER, key.key], [key.db.into(), threshold.0]).await;
+        reply.is_some_and(|reply| !reply.is_empty())
+    };
+    join_all(worker.node().ring().replicas(key.slot()).iter().map(ask)).await.contains(&true)
+}
+
+/// Like [`has_row_after`], for this node's store only. A store that cannot be read counts as having no such row.
+pub async fn has_local_row_after(node: &Node, db: u8, key: Vec<u8>, threshold: Hlc) -> bool {
+    let store = Arc::clone(&node.store);
+    blocking(move || store.has_row_after(KeyRef::new(db, &key), threshold).unwrap_or(false)).await
 }
 
 /// Asks the worker that keeps `ledger` to refresh `receipts`. Returns `None` if that worker does not reply.

@@ -12,8 +12,9 @@ use tokio::sync::oneshot;
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl_refresh::refresh;
 use crate::client::rpc::{
-    CANCEL_WAIT, GET_TOPOLOGY, GET_USERS, HAS_COPY_PREFIX, IS_AWAITED, MERGE_TOPOLOGY, NOTIFY_IF_EXPIRED,
-    REFRESH_RECEIPTS, REFRESH_USERS, WAIT_IN_QUEUE, wait_locally,
+    CANCEL_WAIT, GET_TOPOLOGY, GET_USERS, HAS_COPY_PREFIX, HAS_ROW_AFTER, IS_AWAITED, MERGE_TOPOLOGY,
+    NOTIFY_IF_EXPIRED, REFRESH_RECEIPTS, REFRESH_USERS, WAIT_FOR_SUBSCRIPTIONS, WAIT_IN_QUEUE,
+    has_local_row_after, wait_locally,
 };
 use crate::client::scripts::ScriptRequest;
 use crate::client::state::Connections;
@@ -76,6 +77,14 @@ async fn serve(worker: &Rc<Worker>, connections: &Rc<Connections>, args: Args<'_
         }
         NOTIFY_IF_EXPIRED => {
             Box::pin(notifications::notify_if_expired(worker, shared, byte(2)?, args.arg(1).to_vec())).await;
+        }
+        WAIT_FOR_SUBSCRIPTIONS => {
+            Box::pin(shared.queued_subscriptions.wait_for_unread_input(node, node.now().mono)).await;
+            shared.queued_subscriptions.wait_for_confirmations(node).await;
+        }
+        HAS_ROW_AFTER => {
+            let has_row = has_local_row_after(node, byte(2)?, args.arg(1).to_vec(), Hlc(number(3)?));
+            reply.extend(has_row.await.then_some(1));
         }
         monitoring::MONITORING_RPC => {
             reply = Box::pin(monitoring::handle_request(worker, connections, args)).await;

@@ -337,6 +337,10 @@ pub struct CommandContext {
     pub(super) effects: Rc<CommandEffects>,
     /// The transaction that the command is part of, if any.
     pub(super) transaction: Option<Rc<Attempt>>,
+    /// Whether the command was queued by `MULTI`.
+    pub(super) is_in_multi: bool,
+    /// The node of the client, if that node has forwarded the command's transaction.
+    pub(super) forwarded_by: Option<NodeId>,
     /// Whether a script called the command.
     pub(super) is_from_script: bool,
     /// The user that runs the command, or `None` if the command needs no authorization because the node
@@ -371,6 +375,8 @@ pub struct AttemptState {
     /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.
     pub(super) footprint: Footprint,
     pub(super) messages: RefCell<Vec<PendingMessage>>,
+    /// The other nodes whose clients have run a script that has published one of the `messages`.
+    pub(super) script_publisher_nodes: RefCell<BTreeSet<NodeId>>,
     /// The function libraries, which are read once for all transactions of the attempt.
     pub libraries: OnceCell<Rc<Libraries>>,
 }

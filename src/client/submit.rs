@@ -43,7 +43,7 @@ async fn wait_for_subscriptions(cx: &CommandContext, request: &Request) {
         publishes |= command.has(Traits::PUBLISHES) || command.enabled_events(enabled_events).is_some();
         has_script |= command.runs_script();
     }
-    // Most scripts publish nothing, so a script wakes the other workers only when it calls `PUBLISH`. Its
+    // Most scripts publish nothing, so the workers of this node are woken only if a script calls `PUBLISH`. Its
     // calls may also cause events.
     if publishes || has_script && enabled_events.has_command_events() {
         Box::pin(queued.wait_for_unread_input(node, node.now().mono)).await;

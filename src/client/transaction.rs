@@ -47,6 +47,10 @@ impl AttemptState {
     /// on the same keys wait for this, so a request's remaining messages are dropped after
     /// `script-timeout-ms`.
     async fn publish_messages(&self, cx: &CommandContext) {
+        let nodes = self.script_publisher_nodes.take();
+        if !nodes.is_empty() {
+            Box::pin(rpc::wait_for_subscriptions(cx.worker(), nodes)).await;
+        }
         let mut publisher = channels::Publisher::new(cx.worker(), cx.shared());
         for request_messages in self.messages.take().chunk_by(|one, next| one.request_id == next.request_id) {
             let (started_at, timeout) = (Instant::now(), cx.node().config.load().script_timeout());
@@ -84,6 +88,13 @@ pub async fn run_command(cx: &CommandContext, command: &CommandSpec, arguments: 
 async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Transaction) -> Reply {
     if !attempt.check_watched_keys(cx, &transaction.watched).await {
         return Reply::NullArray;
+    }
+    for key in &transaction.watched {
+        if let Some(threshold) = key.hidden_write_threshold(cx.store().flush_version(key.db))
+            && Box::pin(rpc::has_row_after(cx.worker(), KeyRef::new(key.db, &key.key), threshold)).await
+        {
+            return Reply::NullArray;
+        }
     }
     let origin = if transaction.is_exec { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
     let mut replies = Vec::new();
@@ -175,8 +186,8 @@ impl Host for CommandContext {
         {
             return Reply::error("NOPERM the user may no longer use the selected database");
         }
-        let reply =
-            run_commands(&self.within_transaction(Rc::clone(attempt), request), attempt, transaction).await;
+        let cx = self.within_transaction(Rc::clone(attempt), request, transaction.is_exec);
+        let reply = run_commands(&cx, attempt, transaction).await;
         if !have_same_rules(user.as_ref(), self.restricted_user().as_ref()) {
             // The user's ACL rules changed during the transaction. Without a retry, only the commands before
             // the change might be committed.

@@ -57,6 +57,7 @@ fn a_transaction_that_runs_on_another_node_does_not_overtake_a_subscribe() {
     let cluster = Cluster::start_with(3, &["--workers", "4"]);
     race_with_subscribe(&cluster, "Ex", "MULTI; INCR KEY; PUBLISH CHANNEL m; EXEC", 600);
     race_with_subscribe(&cluster, "El", "LPUSH KEY a", 600);
+    race_with_subscribe(&cluster, "Ex", "EVAL redis.call('publish',ARGV[1],'m') 1 KEY CHANNEL", 600);
 }
 
 /// In each round, sends `SUBSCRIBE` to node 0, and then `commands` on another connection. Checks that their

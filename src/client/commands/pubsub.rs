@@ -112,6 +112,7 @@ pub async fn publish(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKi
     let queued = &cx.shared().queued_subscriptions;
     if let Some(transaction) = cx.transaction() {
         if cx.is_from_script() {
+            transaction.state.script_publisher_nodes.borrow_mut().extend(cx.forwarded_by);
             queued.wait_for_unread_input(cx.node(), transaction.started_at().mono).await;
         }
         transaction.state.queue_message(cx, kind, args.get(1), args.get(2));

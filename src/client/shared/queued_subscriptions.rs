@@ -21,7 +21,7 @@ use crate::worker::node::Node;
 
 /// A queued subscription delays messages for at most this long, so that one slow client cannot stall all
 /// publishers.
-const DELAY_MAX: Duration = Duration::from_millis(250);
+pub const DELAY_MAX: Duration = Duration::from_millis(250);
 /// The interval at which a waiting publisher checks the queued subscriptions again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Bounds the work of [`has_subscribe_command`], which runs again whenever a waiting client sends more input.
