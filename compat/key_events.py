@@ -117,9 +117,6 @@ class ObserverPair:
                 # Only one server has run the command, so their data may differ from here on.
                 break
             self.compared_count += 1
-            if redis_reply.startswith(b"-"):
-                # Gyre publishes no `keymiss` for a command that fails.
-                redis_effects = [effect for effect in redis_effects if b":keymiss " not in effect]
             if redis_effects != gyre_effects and not is_known_difference(commands[index][0].upper(), redis_effects, gyre_effects):
                 return index, redis_effects, gyre_effects
         return None

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use gyre_protocol::Reply;
+use gyre_protocol::{Args, Reply};
 use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{is_keyword, parse_at_least, parse_element_count};
@@ -16,44 +16,51 @@ use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::{all_sources, destination_and_sources};
 use crate::spec::key_spec::{counted_keys, key, keys};
-use crate::spec::{CommandSpec, Group, Handler};
+use crate::spec::{CommandSpec, Group, Handler, Lookups};
 use crate::{KeyPositions, MultiKeyResult};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Set.command("sinter", -2, Handler::join(Smallest, all_sources, sinter))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
+        .lookups(Lookups::SETS)
         .arguments("key...").since("1.0.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("List the members that all of the sets have in common"),
     Group::Set.command("sinterstore", -3, Handler::join(Smallest, destination_and_sources, sinterstore))
         .flags("write denyoom").key_specs(&[key("RW update"), keys(2, -1, 1, "RO access")])
         .events('s', |log| log.replaced("sinterstore"))
+        .lookups(Lookups::SETS)
         .arguments("destination:key key...").since("1.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run SINTER, and overwrite the destination key with the result"),
     Group::Set.command("sintercard", -3, Handler::join(SmallestUntilLimit, key_positions_from_numkeys, sintercard))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
+        .lookups(Lookups::SETS.only_if(has_valid_numkeys_and_limit))
         .arguments("numkeys:integer key... [LIMIT limit:integer]").since("7.0.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("Count the members that all of the sets have in common, and stop counting at LIMIT"),
     Group::Set.command("sunion", -2, Handler::combine(all_sources, sunion))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
+        .lookups(Lookups::SETS)
         .arguments("key...").since("1.0.0").complexity("O(N log N) for a total of N members across all keys")
         .summary("List the members that occur in at least one of the sets"),
     Group::Set.command("sunionstore", -3, Handler::combine(destination_and_sources, sunionstore))
         .flags("write denyoom").key_specs(&[key("OW update"), keys(2, -1, 1, "RO access")])
         .events('s', |log| log.replaced("sunionstore"))
+        .lookups(Lookups::SETS)
         .arguments("destination:key key...").since("1.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run SUNION, and overwrite the destination key with the result"),
     Group::Set.command("sdiff", -2, Handler::join(FirstAndSmaller, all_sources, sdiff))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
+        .lookups(Lookups::SETS)
         .arguments("key...").since("1.0.0").complexity("O(N log N) for a total of N members across all keys")
         .summary("List the members of the first set that occur in none of the others"),
     Group::Set.command("sdiffstore", -3, Handler::join(FirstAndSmaller, destination_and_sources, sdiffstore))
         .flags("write denyoom").key_specs(&[key("OW update"), keys(2, -1, 1, "RO access")])
         .events('s', |log| log.replaced("sdiffstore"))
+        .lookups(Lookups::SETS)
         .arguments("destination:key key...").since("1.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run SDIFF, and overwrite the destination key with the result"),
@@ -95,6 +102,12 @@ fn sinterstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandE
 fn sintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
     Ok(MultiKeyResult::reply_only(Reply::count(intersect(&set_sources(keys)?).take(limit).count())))
+}
+
+fn has_valid_numkeys_and_limit(args: Args<'_>) -> bool {
+    let args = Vec::from_iter(args.from(1));
+    key_positions_from_numkeys(&args)
+        .is_ok_and(|keys| parse_limit(args.get(keys.sources.end..).unwrap_or_default()).is_ok())
 }
 
 /// Parses `[LIMIT limit]` into the maximum number of members to count. As in Redis, 0 means no limit.

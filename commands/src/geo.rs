@@ -15,7 +15,7 @@ use crate::key_view::KeyView;
 use crate::multi_key::destination_and_one_source;
 use crate::sorted_set::{KIND, ZaddOptions, add_members, name_and_score, store_as_sorted_set};
 use crate::spec::key_spec::{key, key_after, keys};
-use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::spec::{CommandSpec, Group, Handler, Lookups, Traits};
 use crate::{KeyPositions, MultiKeyResult};
 
 #[rustfmt::skip]
@@ -43,6 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Look up the coordinates of stored locations"),
     Group::Geo.command("geosearch", -7, Handler::Collection(geosearch))
         .flags("readonly").key_specs(&[key("RO access")])
+        .lookups(Lookups::FIRST)
         .arguments("key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [WITHCOORD] [WITHDIST] [WITHHASH]")
         .since("6.2.0")
         .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
@@ -50,6 +51,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Geo.command("geosearchstore", -8, Handler::combine(destination_and_one_source, geosearchstore))
         .flags("write denyoom").key_specs(&[key("OW update"), keys(2, 0, 1, "RO access")])
         .events('z', |log| log.replaced("geosearchstore"))
+        .lookups(Lookups::FIRST)
         .arguments("destination:key source:key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [STOREDIST]")
         .since("6.2.0")
         .complexity("O(log N + M log M) for a source of N members; M is the number of members examined or stored, plus the previous size of the destination")
@@ -59,6 +61,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom movablekeys")
         .key_specs(&[key("RO access"), key_after("STORE", 6, "OW update"), key_after("STOREDIST", 6, "OW update")])
         .events('z', |log| log.replaced("georadiusstore"))
+        .lookups(Lookups::FIRST)
         .arguments("key longitude:double latitude:double radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>] [store:<STORE key|STOREDIST key>]")
         .since("3.2.0")
         .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
@@ -66,6 +69,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Find the locations within a radius of given coordinates, and optionally store them"),
     Group::Geo.command("georadius_ro", -6, Handler::Collection(georadius))
         .flags("readonly").key_specs(&[key("RO access")])
+        .lookups(Lookups::FIRST)
         .arguments("key longitude:double latitude:double radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>]")
         .since("3.2.10")
         .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
@@ -76,6 +80,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom movablekeys")
         .key_specs(&[key("RO access"), key_after("STORE", 5, "OW update"), key_after("STOREDIST", 5, "OW update")])
         .events('z', |log| log.replaced("georadiusstore"))
+        .lookups(Lookups::FIRST)
         .arguments("key member radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>] [store:<STORE key|STOREDIST key>]")
         .since("3.2.0")
         .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
@@ -83,6 +88,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Find the locations within a radius of a stored location, and optionally store them"),
     Group::Geo.command("georadiusbymember_ro", -5, Handler::Collection(georadiusbymember))
         .flags("readonly").key_specs(&[key("RO access")])
+        .lookups(Lookups::FIRST)
         .arguments("key member radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>]")
         .since("3.2.10")
         .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")

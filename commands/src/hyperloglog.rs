@@ -7,6 +7,7 @@
 
 use gyre_protocol::{ArgsIter, OwnedArgs, Reply};
 use gyre_storage::hyperloglog::{HyperLogLog, HyperLogLogError, INDEX_BITS};
+use gyre_storage::{Record, UnixMillis};
 
 use crate::collection::CollectionCommand;
 use crate::error::{CommandError, CommandResult};
@@ -15,7 +16,7 @@ use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::records::Records;
 use crate::spec::key_spec::{key, keys};
-use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::spec::{CommandSpec, Group, Handler, Lookups, Traits};
 use crate::value::{string_of, write};
 
 #[rustfmt::skip]
@@ -28,6 +29,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Hyperloglog.command("pfcount", -2, Handler::Keys(|cx, args| Box::pin(pfcount(cx, args))))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RW access")])
         .with(Traits::KEY_MISS_ON_WRITE)
+        .lookups(Lookups::until_rejected(is_sketch))
         .arguments("key...").since("2.8.9")
         .complexity("O(K) for K keys; each call reads all 12 KiB of every sketch")
         .summary("Estimate how many distinct elements were recorded in one or more sketches"),
@@ -35,6 +37,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom").key_specs(&[key("RW access insert"), keys(2, -1, 1, "RO access")])
         .events('$', |log| log.touched("pfadd"))
         .with(Traits::KEY_MISS_ON_WRITE)
+        .lookups(Lookups::until_rejected(is_sketch))
         .arguments("destkey:key [sourcekey:key...]").since("2.8.9")
         .complexity("O(K) for K keys; each call reads all 12 KiB of every sketch")
         .summary("Merge source sketches into the destination sketch, which then estimates the size of their union"),
@@ -186,6 +189,10 @@ async fn pfcount(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
 /// `PFMERGE destination [source …]`.
 async fn pfmerge(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     write(cx, args.get(1), MERGE.name.as_bytes(), &[&read_union(cx, args.from(2)).await?]).await
+}
+
+fn is_sketch(record: &Record, now: UnixMillis) -> bool {
+    matches!(string_of(record, now), Ok(Some(string)) if HyperLogLog::parse(&string).is_ok())
 }
 
 /// The union of the HyperLogLogs at `keys`, encoded as a string in Redis's HyperLogLog format.

@@ -55,8 +55,12 @@ pub async fn run_and_notify(
     // These futures are boxed so that they do not enlarge the task of every command.
     let keys = Box::pin(read_before(cx, spec, keys_of(cx, command, spec, args))).await;
     let reply = execution.await;
-    if let Some(keys) = keys.filter(|_| !matches!(reply, Reply::Error(_))) {
+    let Some(keys) = keys else { return reply };
+    if !matches!(reply, Reply::Error(_)) {
         Box::pin(notify(cx, spec, args, &reply, keys)).await;
+    } else if let Some(lookups) = command.lookups.filter(|_| enabled.contains(KEY_MISS)) {
+        let misses = lookups.misses(args, &keys, cx.now()).map(|key| ((key.db, key.name), "keymiss"));
+        Box::pin(publish_events(cx, enabled, misses)).await;
     }
     reply
 }

@@ -414,11 +414,21 @@ fn key_misses_and_failed_bit_fields_cause_the_same_events_as_in_redis() {
         ("SORT_RO list BY weight* GET value*->f", "keymiss weight1, keymiss value1, keymiss value2"),
         ("XREAD STREAMS a 0", "keymiss a, keymiss a"),
         ("XREAD BLOCK 50 STREAMS a b $ $", "keymiss a, keymiss b, keymiss a, keymiss b"),
+        ("MULTI; XREAD BLOCK 50 STREAMS a $; EXEC", "keymiss a, keymiss a"),
+        ("XREAD STREAMS a b c 0 bad 0", "keymiss a, keymiss b"),
+        ("XREADGROUP GROUP g c STREAMS a >", "keymiss a"),
+        ("XREADGROUP GROUP g c STREAMS a b > >", "keymiss a"),
+        ("XPENDING a g", "keymiss a"),
+        ("XPENDING a g - + bad", ""),
+        ("SUNIONSTORE c a list b", "keymiss a"),
+        ("BITOP AND c a list b", "keymiss a"),
+        ("BITOP NOT c a b", ""),
+        ("LCS a b BAD", "keymiss a, keymiss b"),
         ("BITFIELD bits OVERFLOW FAIL SET u2 0 9 GET u2 0", "new bits"),
         ("BITFIELD bits OVERFLOW FAIL SET u2 80 9", ""),
         ("BITFIELD bits OVERFLOW FAIL SET u2 0 9 SET u2 0 1", "setbit bits"),
     ] {
-        client.run(line);
+        line.split("; ").for_each(|command| drop(client.run(command)));
         client.run("PUBLISH __keyevent@0__:end marker");
         let next_event = || {
             let message = next_message(&mut subscriber);
@@ -427,6 +437,15 @@ fn key_misses_and_failed_bit_fields_cause_the_same_events_as_in_redis() {
         };
         assert_eq!(Vec::from_iter(std::iter::from_fn(next_event)).join(", "), expected, "{line}");
     }
+}
+
+#[test]
+fn a_bitfield_that_only_reads_causes_a_key_miss_even_if_no_other_event_is_enabled() {
+    let cluster = Cluster::start_with(1, &["--notify-keyspace-events", "Em"]);
+    let mut subscriber = cluster.client(0);
+    update_subscriptions(&mut subscriber, "SUBSCRIBE __keyevent@0__:keymiss", 1);
+    cluster.client(0).run("BITFIELD bits GET u2 0");
+    assert_eq!(next_message(&mut subscriber)[2], Reply::bulk("bits"));
 }
 
 #[test]

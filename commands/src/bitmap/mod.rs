@@ -14,7 +14,7 @@ use crate::operation::{ExpiryChange, Rmw, SetCondition};
 use crate::options::{self};
 use crate::records::Records;
 use crate::spec::key_spec::{key, keys};
-use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyOp, KeyResult};
+use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyOp, KeyResult, Lookups};
 use crate::value::{string_len, string_of, with_string};
 use bits::{BitOperation, BitRange, BitopAccumulator, RangeUnit, is_backward};
 
@@ -42,6 +42,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Bitmap.command("bitop", -4, Handler::Keys(|cx, args| Box::pin(bitop(cx, args))))
         .flags("write denyoom").key_specs(&[keys(2, 0, 1, "OW update"), keys(3, -1, 1, "RO access")])
         .events('$', |log| log.replaced("set"))
+        .lookups(Lookups::until_rejected(|record, now| string_of(record, now).is_ok()).only_if(|args| bit_operation(args).is_ok()))
         .arguments("operation:<AND|OR|XOR|NOT> destkey:key key...").since("2.6.0")
         .complexity("O(K * B) for K source keys, the longest of which has B bytes")
         .summary("Compute AND, OR, XOR or NOT of strings, and write the result to the destination key"),
@@ -127,10 +128,7 @@ fn bitpos<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
 
 /// `BITOP AND|OR|XOR|NOT destination key …`.
 async fn bitop(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
-    let operation: BitOperation = parse_text(args.get(1)).ok_or(CommandError::SYNTAX)?;
-    if operation == BitOperation::Not && args.len() != 4 {
-        return Err(BITOP_NOT_NEEDS_SINGLE_SOURCE);
-    }
+    let operation = bit_operation(args.args())?;
     let footprint = Footprint::default();
     let sources = Records::read(cx, args.from(3), &footprint).await?;
     let length =
@@ -152,6 +150,14 @@ async fn bitop(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     };
     cx.rmw(cx.db(), args.get(2), &rmw).await?;
     Ok(Reply::count(result.len()))
+}
+
+/// Parses the operation of a `BITOP`, and checks that it suits the number of sources.
+fn bit_operation(args: Args<'_>) -> Result<BitOperation, CommandError> {
+    match parse_text(args.arg(1)).ok_or(CommandError::SYNTAX)? {
+        BitOperation::Not if args.len() != 4 => Err(BITOP_NOT_NEEDS_SINGLE_SOURCE),
+        operation => Ok(operation),
+    }
 }
 
 /// Computes the result of a `BITOP`, which is `length` bytes long. A source that is stored in chunks must be

@@ -13,7 +13,7 @@ use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::destination_and_one_source;
 use crate::spec::key_spec::{counted_keys, key, keys};
-use crate::spec::{CommandSpec, Group, Handler};
+use crate::spec::{CommandSpec, Group, Handler, Lookups};
 use crate::{KeyPositions, MultiKeyResult, score};
 use Operation::{Difference, Intersection, Union};
 
@@ -29,6 +29,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::SortedSet.command("zunion", -3,
         Handler::combine(|args| key_positions(args, "zunion", None), |keys, args| combine_and_reply(keys, args, Union)))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
+        .lookups(Lookups::ANY_SETS)
         .arguments("numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]")
         .since("6.2.0").complexity("O(N log N) for a total of N members across all keys")
         .summary("List the members that occur in at least one of the sorted sets, with their scores weighted and aggregated"),
@@ -36,6 +37,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         Handler::combine(|args| key_positions(args, "zunionstore", Some(0)), |keys, args| combine_and_store(keys, args, Union)))
         .flags("write denyoom movablekeys").key_specs(&[key("OW update"), counted_keys(2, "RO access")])
         .events('z', |log| log.replaced("zunionstore"))
+        .lookups(Lookups::ANY_SETS)
         .arguments("destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]")
         .since("2.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
@@ -43,6 +45,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::SortedSet.command("zinter", -3,
         Handler::join(Smallest, |args| key_positions(args, "zinter", None), |keys, args| combine_and_reply(keys, args, Intersection)))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
+        .lookups(Lookups::ANY_SETS)
         .arguments("numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]")
         .since("6.2.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
@@ -51,6 +54,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         Handler::join(Smallest, |args| key_positions(args, "zinterstore", Some(0)), |keys, args| combine_and_store(keys, args, Intersection)))
         .flags("write denyoom movablekeys").key_specs(&[key("OW update"), counted_keys(2, "RO access")])
         .events('z', |log| log.replaced("zinterstore"))
+        .lookups(Lookups::ANY_SETS)
         .arguments("destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]")
         .since("2.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
@@ -58,12 +62,14 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::SortedSet.command("zintercard", -3,
         Handler::join(SmallestUntilLimit, |args| key_positions(args, "zintercard", None), zintercard))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
+        .lookups(Lookups::ANY_SETS)
         .arguments("numkeys:integer key... [LIMIT limit:integer]").since("7.0.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("Count the members that all of the sorted sets have in common, and stop counting at LIMIT"),
     Group::SortedSet.command("zdiff", -3,
         Handler::join(FirstAndSmaller, |args| key_positions(args, "zdiff", None), |keys, args| combine_and_reply(keys, args, Difference)))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
+        .lookups(Lookups::ANY_SETS)
         .arguments("numkeys:integer key... [WITHSCORES]").since("6.2.0")
         .complexity("O(N log N) for a total of N members across all keys")
         .summary("List the members of the first sorted set that occur in none of the others, in score order"),
@@ -71,6 +77,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         Handler::join(FirstAndSmaller, |args| key_positions(args, "zdiffstore", Some(0)), |keys, args| combine_and_store(keys, args, Difference)))
         .flags("write denyoom movablekeys").key_specs(&[key("OW update"), counted_keys(2, "RO access")])
         .events('z', |log| log.replaced("zdiffstore"))
+        .lookups(Lookups::ANY_SETS)
         .arguments("destination:key numkeys:integer key...").since("6.2.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run ZDIFF, and overwrite the destination key with the result"),

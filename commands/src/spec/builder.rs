@@ -12,7 +12,7 @@ use super::events::{EventLog, EventSpec};
 use super::key_spec::KeySpec;
 use super::{
     Categories, CommandSpec, Deprecation, ExpiryArgument, Flags, Group, HELP_SUMMARY, Handler, KeyFlags,
-    ServerCommand, Traits,
+    Lookups, ServerCommand, Traits,
 };
 use crate::collection::{CollectionCommand, ElementAccess, NameArgs};
 
@@ -32,6 +32,7 @@ impl Group {
             expiry: None,
             traits: Traits::empty(),
             events: None,
+            lookups: None,
             group: self,
             since: "",
             summary: "",
@@ -117,6 +118,11 @@ impl CommandSpec {
     /// `describe` generates them after the command has succeeded.
     pub(crate) const fn events(self, class: char, describe: fn(&mut EventLog<'_>)) -> Self {
         Self { events: Some(EventSpec::new(class, describe)), ..self }
+    }
+
+    /// Declares which keys the command has looked up if it fails.
+    pub(crate) const fn lookups(self, lookups: Lookups) -> Self {
+        Self { lookups: Some(lookups), ..self }
     }
 
     pub(crate) const fn tips(self, tips: &'static [&'static str]) -> Self {

@@ -11,6 +11,7 @@ mod expiry_argument;
 mod flags;
 mod handler;
 pub(crate) mod key_spec;
+mod lookups;
 mod server_command;
 mod traits;
 
@@ -25,6 +26,7 @@ pub use event_classes::NotificationFlags;
 pub(crate) use expiry_argument::ExpiryArgument;
 pub use flags::{Categories, Flags, KeyFlags};
 pub use handler::{Handler, KeyEnv, KeyOp, KeyResult, ReadReply};
+pub use lookups::Lookups;
 pub use server_command::ServerCommand;
 pub use traits::Traits;
 
@@ -59,6 +61,8 @@ pub struct CommandSpec {
     traits: Traits,
     /// The keyspace events that the command causes, if any.
     pub(crate) events: Option<EventSpec>,
+    /// Set if the command can cause `keymiss` although it fails.
+    pub lookups: Option<Lookups>,
     pub(crate) group: Group,
     /// The Redis version that introduced the command, or the Gyre version for Gyre's own commands.
     pub(crate) since: &'static str,
@@ -155,7 +159,8 @@ impl CommandSpec {
     pub fn enabled_events(&self, enabled: NotificationFlags) -> Option<&EventSpec> {
         if enabled.is_enabled()
             && enabled.contains(events::KEY_MISS)
-            && self.keys.iter().any(|spec| self.reports_miss(spec.flags))
+            && (self.variable_key_flags.is_some()
+                || self.keys.iter().any(|spec| self.reports_miss(spec.flags)))
         {
             return Some(self.events.as_ref().unwrap_or(&EventSpec::READ_ONLY));
         }

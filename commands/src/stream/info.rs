@@ -15,7 +15,7 @@ use crate::args::{is_keyword, number, parse_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::spec::key_spec::keys;
-use crate::spec::{self, CommandSpec, Handler};
+use crate::spec::{self, CommandSpec, Handler, Lookups};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -23,16 +23,19 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Inspect a stream, its groups and their consumers"),
     spec::Group::Stream.command("xinfo|stream", -3, Handler::NamedCollection(stream))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")])
+        .lookups(Lookups::FIRST)
         .arguments("key [FULL full:([COUNT count:integer])]").since("5.0.0")
         .complexity("O(G log N) for G groups and N entries; FULL adds O(P + M) for P pending entries and M entries returned")
         .summary("Show a stream's length, last generated ID, and first and last entries; FULL adds entries, groups and consumers"),
     spec::Group::Stream.command("xinfo|groups", 3, Handler::NamedCollection(groups))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")])
+        .lookups(Lookups::FIRST)
         .arguments("key").since("5.0.0")
         .complexity("O(G log N + P) for G groups, N entries and P pending entries")
         .summary("Show each group's position, lag, and numbers of consumers and pending entries"),
     spec::Group::Stream.command("xinfo|consumers", 4, Handler::NamedCollection(consumers))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")]).tips(&["nondeterministic_output"])
+        .lookups(Lookups::FIRST)
         .arguments("key group").since("5.0.0")
         .complexity("O(log N + P) for N entries, where P is the number of the group's pending entries plus the number of its consumers")
         .summary("For each consumer in a group, show its number of pending entries and its idle time"),

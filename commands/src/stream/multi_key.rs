@@ -73,14 +73,15 @@ async fn xread(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     // The ID `$` (the stream's last entry) is resolved to an actual ID only once, here. If it were resolved
     // again each time a blocked command retries its read, the command would miss the entries that had been
     // added meanwhile.
-    let starts =
-        gather(&request.streams, async |(key, start)| match cx.query(RESOLVE_START, key, &[start]).await? {
+    let starts = validate_streams(cx, &request, async |key, start| {
+        match cx.query(RESOLVE_START, key, &[start]).await? {
             Reply::Bulk(id) => Ok(id),
             _ => Err(CommandError::text("ERR internal error: the key's primary did not return an ID")),
-        });
+        }
+    });
     let starts = starts.await?;
     // A blocked command repeats its attempts as transactions, which must not repeat the events.
-    if request.block_ms.is_none() || !cx.is_in_transaction() {
+    if request.block_ms.is_none() || cx.is_in_multi() || !cx.is_in_transaction() {
         // Redis looks up every stream twice, to resolve its ID and to read it, and reports both misses.
         let keys = request.streams.iter().map(|(key, _)| *key);
         cx.notify_misses(&Vec::from_iter(keys.clone().chain(keys))).await;
@@ -90,6 +91,24 @@ async fn xread(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let args_before_ids = args.from(0).take(args.len() - starts.len());
     let resolved: OwnedArgs = args_before_ids.chain(starts.iter().map(Vec::as_slice)).collect();
     attempt_or_block(cx, &resolved, &request, async || read_once(cx, &request, &starts).await).await
+}
+
+/// Runs `validate` on the key and the ID argument of each stream, and returns the results in order. If a stream
+/// is rejected, reports `keymiss` for the keys up to and including that one, which Redis has looked up by then.
+async fn validate_streams<T>(
+    cx: &dyn DynKeyspace,
+    request: &StreamReadRequest<'_>,
+    validate: impl AsyncFn(&[u8], &[u8]) -> Result<T, CommandError>,
+) -> Result<Vec<T>, CommandError> {
+    let results = gather(&request.streams, async |(key, start)| match validate(key, start).await {
+        Err(error @ CommandError::Cluster(_)) => Err(error),
+        result => Ok(result),
+    });
+    let results = results.await?;
+    if let Some(index) = results.iter().position(Result::is_err) {
+        cx.notify_misses(&Vec::from_iter(request.streams.iter().take(index + 1).map(|(key, _)| *key))).await;
+    }
+    results.into_iter().collect()
 }
 
 /// Runs `attempt` once. If the command has the `BLOCK` option, repeats `attempt` until it returns a reply or
@@ -138,8 +157,10 @@ async fn xreadgroup(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let (group, _) = request.group.ok_or(CommandError::SYNTAX)?;
     if request.streams.len() > 1 {
         // Validate all streams first, so that nothing is delivered if one of them is rejected.
-        gather(&request.streams, async |(key, start)| cx.query(CHECK_GROUP, key, &[key, group, start]).await)
-            .await?;
+        validate_streams(cx, &request, async |key, start| {
+            cx.query(CHECK_GROUP, key, &[key, group, start]).await
+        })
+        .await?;
     }
     attempt_or_block(cx, args, &request, async || deliver_once(cx, &request).await).await
 }
@@ -160,7 +181,12 @@ async fn deliver_once(
             // Entries of earlier streams are already marked as delivered. Return them instead of the error,
             // or the client would not receive them.
             Err(_) if has_delivered && !cx.is_in_transaction() => break,
-            result => result?,
+            Err(error @ CommandError::Cluster(_)) => return Err(error),
+            Err(error) => {
+                cx.notify_misses(&[key]).await;
+                return Err(error);
+            }
+            Ok(entries) => entries,
         };
         has_delivered |= *start == b">" && entries != Reply::Null;
         // With the ID `>`, the write above has marked the entries as delivered, so no later read with `>`

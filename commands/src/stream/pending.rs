@@ -18,7 +18,7 @@ use crate::limits::{
     check_group_or_consumer_name, check_pending_name_bytes, check_repetitions, pending_entries_max,
 };
 use crate::spec::key_spec::key;
-use crate::spec::{self, CommandSpec, Handler, Traits};
+use crate::spec::{self, CommandSpec, Handler, Lookups, Traits};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -29,6 +29,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Confirm that entries were processed, so that the group no longer tracks them as pending"),
     spec::Group::Stream.command("xpending", -3, Handler::NamedCollection(xpending))
         .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
+        .lookups(Lookups::FIRST.only_if(|args| PendingFilter::parse(&Vec::from_iter(args.from(3))).is_ok()))
         .arguments("key group [filters:([IDLE min-idle-time:integer] start end count:integer [consumer])]")
         .since("5.0.0")
         .complexity("O(log N + P) for N entries and P pending entries examined; the summary form examines all pending entries of the group")
@@ -36,12 +37,14 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec::Group::Stream.command("xclaim", -6, Handler::NamedCollection(xclaim))
         .flags("write fast").key_specs(&[key("RW update")])
         .events('t', |log| log.count_increased("xgroup-createconsumer")).event_count(&super::CONSUMER_COUNT).tips(&["nondeterministic_output"])
+        .with(Traits::KEY_MISS_ON_WRITE).lookups(Lookups::FIRST)
         .arguments("key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] [RETRYCOUNT count:integer] [FORCE] [JUSTID] [LASTID lastid]")
         .since("5.0.0").complexity("O(M log N) for M IDs given and N entries")
         .summary("Reassign the named pending entries to another consumer if they have been idle for long enough"),
     spec::Group::Stream.command("xautoclaim", -6, Handler::NamedCollection(xautoclaim))
         .flags("write fast").key_specs(&[key("RW delete")])
         .events('t', |log| log.count_increased("xgroup-createconsumer")).event_count(&super::CONSUMER_COUNT).tips(&["nondeterministic_output"])
+        .with(Traits::KEY_MISS_ON_WRITE).lookups(Lookups::FIRST)
         .arguments("key group consumer min-idle-time start [COUNT count:integer] [JUSTID]").since("6.2.0")
         .complexity("O(M log N) for N entries, where M is the value of COUNT")
         .summary("Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer"),
@@ -70,26 +73,14 @@ fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CommandEr
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. `args` begins with the key's name.
 fn xpending(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    let (key_name, group, range) = match args {
-        [key_name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (key_name, group, range),
-        _ => return Err(CommandError::SYNTAX),
-    };
-    if range.is_empty() {
+    let [key_name, group, options @ ..] = args else { return Err(CommandError::SYNTAX) };
+    let Some(PendingFilter { min_idle_ms, start, end, count, consumer }) = PendingFilter::parse(options)?
+    else {
         return Ok(summary(key, &find(key, key_name, group)?));
-    }
-    let (min_idle_ms, range) = match range {
-        [arg, min_idle_ms, range @ ..] if is_keyword(arg, "idle") => {
-            let min_idle_ms = parse_i64(min_idle_ms)?;
-            (min_idle_ms, if range.len() < 3 { return Err(CommandError::SYNTAX) } else { range })
-        }
-        range => (0, range),
     };
-    let [start, end, count, consumer @ ..] = range else { return Err(CommandError::SYNTAX) };
-    let count = usize::try_from(parse_i64(count)?).unwrap_or(0);
-    let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
     let group = find(key, key_name, group)?;
     let matches_filter = |pending: &PendingEntry| {
-        consumer.first().is_none_or(|consumer| pending.consumer == **consumer)
+        consumer.is_none_or(|consumer| pending.consumer == consumer)
             && u64::try_from(min_idle_ms).map_or(true, |min_idle_ms| pending.idle_ms(key) >= min_idle_ms)
     };
     let pending_in_range = group.all_pending(key, start).take_while(|pending| pending.id <= end);
@@ -102,6 +93,31 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         ])
     });
     Ok(Reply::Array(entries.collect()))
+}
+
+/// The arguments of `XPENDING` that select pending entries.
+struct PendingFilter<'a> {
+    min_idle_ms: i64,
+    start: Id,
+    end: Id,
+    count: usize,
+    consumer: Option<&'a [u8]>,
+}
+
+impl<'a> PendingFilter<'a> {
+    /// Parses `[[IDLE min-idle-time] start end count [consumer]]`. Returns `None` if there are no arguments.
+    fn parse(options: &[&'a [u8]]) -> Result<Option<PendingFilter<'a>>, CommandError> {
+        let (min_idle_ms, range) = match options {
+            [] => return Ok(None),
+            _ if !matches!(options.len(), 3..=6) => return Err(CommandError::SYNTAX),
+            [arg, min_idle_ms, range @ ..] if is_keyword(arg, "idle") => (parse_i64(min_idle_ms)?, range),
+            range => (0, range),
+        };
+        let [start, end, count, consumer @ ..] = range else { return Err(CommandError::SYNTAX) };
+        let count = usize::try_from(parse_i64(count)?).unwrap_or(0);
+        let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
+        Ok(Some(PendingFilter { min_idle_ms, start, end, count, consumer: consumer.first().copied() }))
+    }
 }
 
 /// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number

@@ -10,13 +10,14 @@ use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 use crate::records::Records;
 use crate::spec::key_spec::keys;
-use crate::spec::{CommandSpec, Group, Handler};
+use crate::spec::{CommandSpec, Group, Handler, Lookups};
 use crate::value::string_of;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::String.command("lcs", -3, Handler::Keys(|cx, args| Box::pin(lcs(cx, args))))
         .flags("readonly").key_specs(&[keys(1, 1, 1, "RO access")])
+        .lookups(Lookups::FIRST)
         .arguments("key1:key key2:key [LEN] [IDX] [MINMATCHLEN len:integer] [WITHMATCHLEN]").since("7.0.0")
         .complexity("O(A * B) for strings of A and B bytes")
         .summary("Find the longest subsequence that two strings share, and report its text, its length or its positions"),
