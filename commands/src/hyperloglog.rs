@@ -1,4 +1,4 @@
-//! `PFADD`, `PFCOUNT` and `PFMERGE`: cardinality estimation with a HyperLogLog, which takes 12 kB.
+//! `PFADD`, `PFCOUNT` and `PFMERGE`: cardinality estimation with a HyperLogLog, which takes up to 12 kB.
 //! [`gyre_storage::hyperloglog`] defines the format.
 //!
 //! In this module, *register* has the meaning that it has in the HyperLogLog literature: one of the small
@@ -24,7 +24,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Hyperloglog.command("pfadd", -2, Handler::Collection(pfadd))
         .flags("write denyoom fast").key_specs(&[key("RW insert")]).events('$', |log| log.updated("pfadd"))
         .arguments("key [element...]").since("2.8.9")
-        .complexity("O(M) for M elements given; a change rewrites a sketch of 12 KiB")
+        .complexity("O(M) for M elements given; a change rewrites a sketch of up to 12 KiB")
         .summary("Record elements in a HyperLogLog sketch, which estimates the number of distinct elements; concurrent additions on different nodes are merged"),
     Group::Hyperloglog.command("pfcount", -2, Handler::Keys(|cx, args| Box::pin(pfcount(cx, args))))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RW access")])

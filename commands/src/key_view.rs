@@ -262,7 +262,7 @@ impl KeyView {
             add(&mut own_sketch);
             self.elements.put(
                 id,
-                Some(Element::new(id, UNCOMMITTED, b"", &own_sketch.into_bytes())),
+                Some(Element::new(id, UNCOMMITTED, b"", &own_sketch.into_compact_bytes())),
                 own_sketch_existed,
             );
         }

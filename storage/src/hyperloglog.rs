@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Encoding 0 (dense) packs 6 bits per register, starting at the lowest bit of the first byte. Encoding 1
-//! (sparse) is run-length encoded. Gyre reads both encodings, writes only the dense one, and never uses the
-//! cached count. A cached count whose highest bit is set is invalid.
+//! (sparse) is run-length encoded. Gyre reads both encodings, and stores the sparse one while it is short.
+//! Clients always receive the dense one. Gyre never uses the cached count. A cached count whose highest bit is set is invalid.
 //!
 //! In this file, "register" means one of the 16,384 counters of a HyperLogLog, not the cell that holds a
 //! key's string. A register's value is called its *rank*.
@@ -25,7 +25,12 @@ pub const INDEX_BITS: u32 = 14;
 const REGISTERS: usize = 1 << INDEX_BITS;
 /// The header before the registers, with the cached count marked invalid.
 const HEADER: &[u8; 16] = b"HYLL\0\0\0\0\0\0\0\0\0\0\0\x80";
-const DENSE_BYTES: usize = HEADER.len() + REGISTERS * 6 / 8;
+/// The length of the dense encoding.
+pub(crate) const DENSE_BYTES: usize = HEADER.len() + REGISTERS * 6 / 8;
+/// The position of the encoding's number in the header.
+const ENCODING_OFFSET: usize = 4;
+/// The sparse encoding is used up to this length, as with Redis's default `hll-sparse-max-bytes`.
+const SPARSE_BYTES_MAX: usize = 3_000;
 
 /// The error for a string that is not a valid HyperLogLog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +71,32 @@ impl HyperLogLog {
     /// The dense encoding.
     pub fn into_bytes(self) -> Vec<u8> {
         self.0
+    }
+
+    /// The sparse encoding if it is short, and otherwise the dense one.
+    pub fn into_compact_bytes(self) -> Vec<u8> {
+        self.encode_sparse().unwrap_or(self.0)
+    }
+
+    /// The inverse of [`decode_sparse`]. Returns `None` if the result would be too long, or a rank is above 32.
+    fn encode_sparse(&self) -> Option<Vec<u8>> {
+        let (mut out, mut encoded_count) = (HEADER.to_vec(), 0);
+        *out.get_mut(ENCODING_OFFSET)? = 1;
+        let put_zeros = |out: &mut Vec<u8>, count: usize| match count.checked_sub(1).map(usize::to_le_bytes) {
+            None => {}
+            Some([low @ 0..64, 0, ..]) => out.push(low),
+            Some([low, high, ..]) => out.extend([0x40 | high, low]),
+        };
+        for (index, rank) in self.registers().enumerate().filter(|(_, rank)| *rank > 0) {
+            if rank > 32 || out.len() > SPARSE_BYTES_MAX {
+                return None;
+            }
+            put_zeros(&mut out, index - encoded_count);
+            out.push(0x80 | (rank - 1) << 2);
+            encoded_count = index + 1;
+        }
+        put_zeros(&mut out, REGISTERS - encoded_count);
+        Some(out)
     }
 
     /// Sets register `index` to the value `rank`, unless its value is already at least that high. Returns
@@ -146,4 +177,29 @@ fn decode_sparse(body: &[u8]) -> Option<HyperLogLog> {
         index = end;
     }
     (index == REGISTERS).then_some(decoded)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_compact_encoding_preserves_every_register(
+            registers in prop::collection::vec((prop_oneof![0..200_usize, 0..REGISTERS, Just(REGISTERS - 1)], 1..34_u8), 0..20),
+            filled_count in prop_oneof![Just(0), 0..4_000_usize],
+        ) {
+            let mut sketch = HyperLogLog::default();
+            for (index, rank) in registers.iter().copied().chain((0..filled_count).map(|index| (index * 3, 1))) {
+                sketch.raise_register(index, rank);
+            }
+            let bytes = sketch.clone().into_compact_bytes();
+            prop_assert_eq!(HyperLogLog::parse(&bytes), Ok(sketch));
+            if filled_count == 0 && registers.iter().all(|(_, rank)| *rank <= 32) {
+                prop_assert!(bytes.len() <= HEADER.len() + 2 + 3 * registers.len());
+            }
+        }
+    }
 }
