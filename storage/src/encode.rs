@@ -100,6 +100,19 @@ pub(crate) fn put_key(out: &mut Vec<u8>, key: KeyRef<'_>) {
     out.extend_from_slice(key.key);
 }
 
+/// The lowest possible row key with the position prefix `prefix`, which may be [`crate::PREFIX_END`].
+pub(crate) fn first_key_of_prefix(prefix: u64) -> Vec<u8> {
+    // `PREFIX_END` does not fit in four bytes. It maps to 16 bytes of `0xff`, which sort after every row key.
+    u32::try_from(prefix).map_or_else(|_| vec![u8::MAX; 16], |prefix| prefix.to_be_bytes().to_vec())
+}
+
+/// The leading bytes of `bytes` that [`put_key`] has written, or `None` if `bytes` does not begin with a whole key.
+#[cfg(feature = "rocksdb")]
+pub(crate) fn key_prefix_of(bytes: &[u8]) -> Option<&[u8]> {
+    let (key_len, remaining) = take_varint(bytes.get(PREFIX_BYTES + 1..)?)?;
+    bytes.get(..bytes.len() - remaining.len() + key_len)
+}
+
 /// Appends the row key of `row`.
 pub(crate) fn put_row_key(out: &mut Vec<u8>, row: &Row<'_>) {
     put_key(out, row.key);

@@ -8,6 +8,8 @@
     reason = "a panic in a test is a test failure"
 )]
 
+#[cfg(feature = "rocksdb")]
+mod bloom_filters;
 #[path = "../common/mod.rs"]
 mod common;
 mod contract;

@@ -40,7 +40,7 @@ struct PoolEntry {
 }
 
 /// One iterator for each reading thread. The iterators are for reading a single key: after a seek, they
-/// return only rows with the same ring position (the first four bytes of the row key).
+/// return only rows of that key.
 pub(super) struct IteratorPool {
     entries: [Mutex<PoolEntry>; POOL_SIZE],
     tier: Tier,

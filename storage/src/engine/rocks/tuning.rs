@@ -10,7 +10,7 @@ use rocksdb::{
 };
 
 use super::memtable::bucketed_memtable_options;
-use crate::encode::PREFIX_BYTES;
+use crate::encode::key_prefix_of;
 use crate::family::Family;
 use crate::flush_version::FlushVersions;
 use crate::options::{Memtable, StoreOptions};
@@ -101,11 +101,13 @@ impl Tuning {
             self.memtable_bytes as u64 * LEVEL0_FILE_LIMITS[0].unsigned_abs() as u64,
         );
         options.set_target_file_size_base(self.memtable_bytes as u64);
-        // A row key begins with its position prefix (the slot and 18 bits of the Redis key's hash), which has
-        // a fixed length and is rarely the same for two Redis keys. So a Bloom filter on that prefix works
-        // almost as well as a filter on the whole Redis key. The whole key is not used, because extracting it
-        // from a row key would need a callback from RocksDB into Rust.
-        options.set_prefix_extractor(SliceTransform::create_fixed_prefix(PREFIX_BYTES));
+        // The Bloom filters hold whole Redis keys. The position prefix would not be selective: all keys with the
+        // same hash tag share 2^18 prefixes.
+        options.set_prefix_extractor(SliceTransform::create(
+            c"gyre.key",
+            |row_key| key_prefix_of(row_key).unwrap_or(row_key),
+            Some(|row_key| key_prefix_of(row_key).is_some()),
+        ));
         // A read that misses the row cache searches the memtables, and most of them do not contain the key.
         // With a Bloom filter, the read can rule out such a memtable without searching it.
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
