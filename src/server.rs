@@ -109,6 +109,14 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
             Ok(())
         })?
     };
+    let reclamation_thread = {
+        let node = Arc::clone(&node);
+        spawn("gyre-reclaim".into(), move || {
+            let memtable_bytes = node.config.load().memtable_size as u64;
+            node.reclaimer.run(&node.store, memtable_bytes);
+            Ok(())
+        })?
+    };
     // Report readiness to systemd without waiting for the cluster to bootstrap. Bootstrap needs the other
     // nodes, so if readiness depended on it, a tool that starts each node only after the previous node is
     // ready would wait forever.
@@ -124,6 +132,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
         tracing::info!("ignoring SIGHUP");
     }
     node.is_stopping.store(true, Ordering::Release);
+    node.reclaimer.stop();
     // Wake the control plane now, so that it sees `is_stopping` and announces the shutdown to the peers. The
     // peers then send this node no new requests. Requests that the node has already received are still
     // answered.
@@ -139,7 +148,12 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     if node.must_rejoin.load(Ordering::Acquire) {
         return Ok(ExitReason::MustRejoin);
     }
-    match node.store.sync() {
+    let sync_result = node.store.sync();
+    if let Err(error) = node.store.shut_down() {
+        tracing::warn!(%error, "cannot save the key counts; the next start will rebuild them");
+    }
+    join(vec![reclamation_thread]);
+    match sync_result {
         Ok(()) => tracing::info!("stopped; all acknowledged writes are on disk"),
         Err(StorageError::Full { .. }) => {
             tracing::warn!("stopped; the latest writes could not be synced because the disk is full");

@@ -187,6 +187,7 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::GyreHotkeys => Task(|cx, args| Box::pin(gyre::hotkeys::hotkeys(cx, args))),
         C::GyreOverview => Task(|cx, _| Box::pin(monitoring::overview::overview(cx))),
         C::GyreAll => Task(|cx, args| Box::pin(monitoring::run_on_all_nodes(cx, args))),
+        C::GyreCompact => Immediate(|cx, args| gyre::compact(cx.node, args)),
         C::GyreRepair => Immediate(|cx, args| gyre::repair(cx.node, args)),
         C::GyreTopology => Immediate(|cx, args| gyre::topology(cx.node, args)),
         C::GyreBackup => Task(|cx, args| Box::pin(gyre::backup::backup(cx, args))),

@@ -1,5 +1,5 @@
 //! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`,
-//! `hot`, `repair`, `top`, `import`, `export`, `backup`, `restore`, `manual`, `version`.
+//! `hot`, `repair`, `compact`, `top`, `import`, `export`, `backup`, `restore`, `manual`, `version`.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -50,6 +50,7 @@ fn run_subcommand(matches: &ArgMatches, serve: Serve) -> Result<(), Box<dyn Erro
         "status" => status::status(&client(), as_json())?,
         "ring" => status::ring(&client(), as_json())?,
         "repair" => run_repair(matches)?,
+        "compact" => status::compact::run(&client(), matches.get_flag("all"), as_json())?,
         "topology" => run_topology(matches)?,
         "decommission" => change_topology(matches, &["LEAVE"])?,
         "remove" => change_topology(matches, &["LEAVE", text("node"), "DEAD"])?,
@@ -141,6 +142,10 @@ fn command() -> Command {
         .subcommand(query_command("hot", "Show the most frequently accessed keys in the cluster"))
         .subcommand(query_command("top", "Show a live view of nodes, commands, hot keys and slow commands (as JSON, once, if the output is not a terminal)"))
         .subcommand(repair_command())
+        .subcommand(
+            query_command("compact", "Compact a node's store now, which frees the disk space of deleted data")
+                .arg(flag("all").help("Compact all live nodes, one after the other")),
+        )
         .subcommand(import_command())
         .subcommand(Command::new(import::SUPERVISOR_COMMAND).hide(true))
         .subcommand(export_command())

@@ -20,6 +20,7 @@ use redis::{
 use serde_json::{Map, Value as Json};
 use tokio_rustls::rustls::{self, InvalidMessage};
 
+pub mod compact;
 pub mod hot;
 pub mod repair;
 pub mod top;
@@ -82,6 +83,9 @@ pub enum CliError {
     /// Anti-entropy is incomplete because some replicas are down.
     #[error("the repair is incomplete, because these replicas are down: {down}")]
     RepairIncomplete { down: String },
+    /// A node did not complete `GYRE COMPACT`.
+    #[error("{host}:{port}: the compaction has failed: {reason}")]
+    CompactionFailed { host: String, port: u16, reason: String },
     /// The arguments of `gyre topology set` are malformed.
     #[error(
         "use `gyre topology set replication-factor=N`, or `gyre topology set NODE` with vnodes=N, rack=NAME or both"

@@ -19,6 +19,7 @@ pub mod locks;
 pub mod mailbox;
 pub mod maintenance;
 pub mod node;
+pub mod reclamation;
 pub mod shell;
 mod start;
 pub mod tick;

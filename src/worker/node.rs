@@ -31,6 +31,7 @@ use crate::worker::activity::Activity;
 use crate::worker::control_plane::ControlPlane;
 use crate::worker::locks::NodeKeyLocks;
 use crate::worker::mailbox::Mailbox;
+use crate::worker::reclamation::Reclaimer;
 use crate::worker::wait_queues::WaitQueues;
 
 /// The name of the store's metadata record that holds the topology.
@@ -127,6 +128,8 @@ pub struct Node {
     pub must_rejoin: AtomicBool,
     /// The store's health as it was last logged and reported to the workers and peers.
     pub announced_store_state: AnnouncedStoreState,
+    /// Controls the thread that reclaims the disk space of deleted data.
+    pub reclaimer: Reclaimer,
     /// Serializes topology changes.
     topology_lock: Mutex<()>,
 }
@@ -213,6 +216,7 @@ impl Node {
             fatal_error: OnceLock::new(),
             must_rejoin: AtomicBool::new(false),
             announced_store_state: AnnouncedStoreState::default(),
+            reclaimer: Reclaimer::default(),
             topology_lock: Mutex::new(()),
         })
     }

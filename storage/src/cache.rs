@@ -62,6 +62,7 @@ use self::committer::Committer;
 use self::entry::{Entry, encode_row, merge_into, put_entry_key};
 use self::group::{GROUPS_PER_STRIPE, Group, GroupLocation, STRIPES};
 use self::key_filter::KeyFilter;
+pub(crate) use self::key_filter::SavedKeyFilter;
 use self::loading::CurrentLoad;
 use crate::elements::ElementKind;
 use crate::key::KeyRef;
@@ -293,6 +294,16 @@ impl RowCache {
     /// Whether the Bloom filter contains every key of the engine.
     pub(crate) fn is_filter_complete(&self) -> bool {
         self.key_filter.is_complete()
+    }
+
+    /// Copies the Bloom filter, if it is complete and not too full.
+    pub(crate) fn save_filter(&self) -> Option<SavedKeyFilter> {
+        self.key_filter.save()
+    }
+
+    /// Fills the Bloom filter from `saved`, which must hold every key of the engine. Returns whether it fits.
+    pub(crate) fn restore_filter(&self, saved: &SavedKeyFilter) -> bool {
+        self.key_filter.restore(saved)
     }
 
     /// The number of keys up to which the Bloom filter is useful.

@@ -157,8 +157,31 @@ pub(crate) trait Engine: Send + Sync {
         Err(StorageError::Failed { detail: "the in-memory engine does not support checkpoints".into() })
     }
 
-    /// Flushes the memtables and runs a full compaction, dropping superseded rows. For tests and maintenance.
-    fn compact(&self) -> Result<(), StorageError>;
+    /// Flushes the rows' memtables and compacts at least the rows in `range`, dropping superseded rows.
+    fn compact(&self, range: PrefixRange) -> Result<(), StorageError>;
+
+    /// Writes the memtables of all column families to files.
+    fn flush_memtables(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// The space that the entries of [`Family::Rows`] from `start` to `end` (exclusive) take in files, including
+    /// overwritten and deleted entries. Accurate to one block of each file.
+    fn disk_bytes(&self, _start: &[u8], _end: &[u8]) -> u64 {
+        0
+    }
+
+    /// Flushes the memtables, saves the result of `state` for [`Engine::take_saved_state`], and stops all
+    /// background work.
+    fn shut_down(&self, _state: &dyn Fn() -> Option<Vec<u8>>) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Removes the state that [`Engine::shut_down`] has saved. Returns it if nothing has been written since it was
+    /// computed.
+    fn take_saved_state(&self) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// A cursor over the entries of a column family, in key order.

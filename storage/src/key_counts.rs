@@ -4,7 +4,7 @@
 //! A commit usually finds the previous state of a key in the row cache. It then adjusts the counts by the
 //! difference between that state and the new one, and the counts stay exact. If the previous state is unknown
 //! (because the cache entry was evicted), the commit assumes that the key already existed, and the slot is
-//! *inexact* until it is recounted. After a restart every slot is *uncounted*: nothing is known about its
+//! *inexact* until it is recounted. After a crash, every slot is *uncounted*: nothing is known about its
 //! number of keys. A recount scans a slot's keys without blocking writes: the caller first takes a snapshot
 //! of the slot's change counter ([`KeyCounts::begin_recount`]), and the result is discarded if the slot has
 //! changed by the end of the scan.
@@ -14,14 +14,19 @@
 //! two expiries, it is unknown how many of the keys have expired, so the slot is inexact during that period
 //! too. The expiry sweeper subtracts expired keys from the counts as it processes them.
 
+mod saved;
+
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::key::{SLOTS, Slot};
 use crate::record::EffectiveExpiry;
 use crate::slots::{SlotRange, SlotSet};
 use crate::version::{Hlc, UnixMillis, Version};
+
+pub(crate) use saved::SavedKeyCounts;
 
 /// Maximum number of slots that [`KeyCounts::first_nonempty_range`] returns at once. One page of a key listing,
 /// such as `SCAN`, rarely spans more slots.
@@ -56,7 +61,7 @@ impl ExpiryTransition {
 }
 
 /// The live keys of one database in one slot.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct SlotCount {
     /// Number of keys without an expiry. Changes to one key may be reported out of order, so `persistent` and
     /// `expiring` can briefly be negative.
@@ -71,7 +76,7 @@ struct SlotCount {
 }
 
 /// The accuracy of a slot's count.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Accuracy {
     #[default]
     Uncounted,
@@ -79,7 +84,7 @@ enum Accuracy {
     Exact,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct SlotState {
     accuracy: Accuracy,
     /// The count excludes keys that expire at or before this time.

@@ -13,6 +13,7 @@ mod expiry;
 mod expiry_log;
 mod family;
 mod flush_version;
+mod garbage;
 mod hints;
 pub mod hyperloglog;
 mod incomplete;
@@ -64,7 +65,7 @@ pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRange, SlotSet};
 pub use stats::{CorruptionStats, EngineStats, StoreStats};
 pub use store::{
-    Checkpoint, ElementsPage, EvictionSample, FORMAT, MeasureRequest, MeasuredPage, PREFETCH_KEYS_MAX,
-    PurgeStep, Store, SweepPass, SweepStep,
+    Checkpoint, CompactionRange, ElementsPage, EvictionSample, FORMAT, MeasureRequest, MeasuredPage,
+    PREFETCH_KEYS_MAX, PurgeStep, Store, SweepPass, SweepStep,
 };
 pub use version::{Hlc, UnixMillis, Version};

@@ -49,7 +49,9 @@ mod logs;
 mod measure;
 mod metadata;
 mod purge;
+mod reclaim;
 mod salvage;
+mod shutdown;
 mod sweep;
 mod transactions;
 mod tree;
@@ -62,6 +64,7 @@ pub use format::FORMAT;
 pub use large::ElementsPage;
 pub use measure::{EvictionSample, MeasureRequest, MeasuredPage};
 pub use purge::PurgeStep;
+pub use reclaim::CompactionRange;
 pub use sweep::{SweepPass, SweepStep};
 
 /// Maximum number of keys that one page of [`Store::live_keys`] scans: a few milliseconds of work.
@@ -106,6 +109,8 @@ pub struct Store {
     salvage_lock: RwLock<()>,
     commits: AtomicU64,
     rows_committed: AtomicU64,
+    /// Number of batches that background tasks have written to remove or sweep entries.
+    background_writes: AtomicU64,
     /// A collection with more elements than this is *large*: most reads do not wait for it to load.
     large_collection_threshold: usize,
     /// The key hashes of large, uncached collections, so that reads need not scan them again to find their
@@ -193,12 +198,14 @@ impl Store {
             pending_meta: Mutex::default(),
             commits: AtomicU64::default(),
             rows_committed: AtomicU64::default(),
+            background_writes: AtomicU64::default(),
             large_collection_threshold: options.large_collection_threshold,
             large_keys: Mutex::default(),
             load_lock: Mutex::default(),
             assembly_lock: Mutex::default(),
             miss_backoff: MissBackoff::default(),
         };
+        store.restore_derived_state();
         // Ignore errors: a corrupt store must still open. A later recount of the keys reports the corruption.
         if let Ok(true) = store.is_empty() {
             store.key_counts.set_empty();
@@ -544,7 +551,7 @@ impl Store {
 
     /// Flushes the memtables and runs a full compaction, dropping superseded rows. Slow; for maintenance.
     pub fn compact(&self) -> Result<(), StorageError> {
-        self.engine.compact()
+        self.engine.compact(PrefixRange::ALL)
     }
 
     fn check_poison(&self) -> Result<(), StorageError> {

@@ -54,9 +54,7 @@ impl SupersededFilter {
         else {
             return false;
         };
-        let flush_version = flush_version::for_db(&self.flush_versions, db);
-        // Whether `FLUSHDB` or `FLUSHALL` has deleted the row.
-        let is_deleted = flush_version != Version::ZERO && version <= flush_version;
+        let is_deleted = self.is_flushed(db, version);
         if part_index.is_some() {
             let is_same_key =
                 row_key.get(..key_bytes).is_some_and(|key_prefix| self.cell_prefix.starts_with(key_prefix));
@@ -70,6 +68,12 @@ impl SupersededFilter {
         self.cell_prefix.extend_from_slice(cell_prefix);
         self.register_version = (cell == Cell::Register).then_some(version);
         is_deleted || self.is_trimmed(cell, version, row_key.get(..key_bytes).unwrap_or_default(), value)
+    }
+
+    /// Whether `FLUSHDB` or `FLUSHALL` has deleted the rows of database `db` that have `version`.
+    pub(crate) fn is_flushed(&self, db: u8, version: Version) -> bool {
+        let flush_version = flush_version::for_db(&self.flush_versions, db);
+        flush_version != Version::ZERO && version <= flush_version
     }
 
     /// Whether the row is an element that a preceding trim watermark covers.

@@ -19,6 +19,7 @@ mod batching;
 mod bootstrap;
 mod clones;
 mod collections;
+mod compaction;
 mod concurrency;
 mod durability;
 mod eviction;

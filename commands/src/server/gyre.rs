@@ -39,6 +39,10 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("[action:<STATUS|ALL|SLOT slot:integer>]").since("1.0.0")
         .complexity("O(N) for N nodes; the repair continues in the background")
         .summary("Start anti-entropy repair, or show its progress"),
+    Group::Gyre.command("gyre|compact", -2, Handler::Server(ServerCommand::GyreCompact))
+        .flags("admin noscript loading stale")
+        .arguments("[STATUS]").since("2.0.0").complexity("O(1); the compaction continues in the background")
+        .summary("Start a compaction of this node's store, which frees the disk space of deleted data, or show its progress"),
     Group::Gyre.command("gyre|topology", -2, Handler::Server(ServerCommand::GyreTopology))
         .flags("admin noscript loading stale")
         .arguments("[action:<CANCEL|leave:(LEAVE [node:string] [DEAD])|FACTOR replicas:integer|set:(SET node:string [VNODES vnodes:integer] [RACK rack:string])|RECOVER node:string...>]")

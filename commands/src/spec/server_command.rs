@@ -78,6 +78,7 @@ pub enum ServerCommand {
     FunctionStats,
     GyreAll,
     GyreBackup,
+    GyreCompact,
     GyreHints,
     GyreHotkeys,
     GyreOverview,

@@ -8,18 +8,33 @@
 //! lookup would cost without a filter. Keys are never removed.
 //!
 //! The filter can be used only once it is *complete*, which means that it contains every key of the engine.
-//! If the engine is empty at startup, the filter is complete at once. Otherwise it is complete after
-//! [`crate::Store::recount_step`] has scanned all keys.
+//! If the engine is empty at startup, the filter is complete at once. After a clean shutdown, it is restored.
+//! Otherwise it is complete after [`crate::Store::recount_step`] has scanned all keys.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use serde::{Deserialize, Serialize};
 use zerocopy::FromZeros;
+
+use crate::key::KeyRef;
 
 /// Number of bits that a key sets in its word.
 const BITS_SET_PER_KEY: u32 = 4;
 /// The minimum size of the filter, in bits per key. A smaller filter is too inaccurate to justify the scan of
 /// all keys that is needed to build it.
 const BITS_PER_KEY_MIN: usize = 4;
+
+/// A filter with a greater percentage of its bits set is not saved, so that a restart removes the deleted keys from
+/// it. A filter with [`BITS_PER_KEY_MIN`] has about 63% of its bits set.
+const SAVED_PERCENT_MAX: u64 = 65;
+
+/// A complete filter in the form in which it is kept across a clean restart.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedKeyFilter {
+    /// See [`KeyFilter::fingerprint`].
+    fingerprint: (usize, u64),
+    words: Vec<[u8; 8]>,
+}
 
 /// A set of key hashes. A lookup may return a false positive, but never a false negative.
 pub(super) struct KeyFilter {
@@ -48,6 +63,36 @@ impl KeyFilter {
         self.is_complete.store(is_complete && !self.words.is_empty(), Ordering::SeqCst);
     }
 
+    /// Copies the filter. Returns `None` if it is incomplete, or too full to be useful.
+    pub(super) fn save(&self) -> Option<SavedKeyFilter> {
+        let words = || self.words.iter().map(|word| word.load(Ordering::SeqCst));
+        let bits_max = self.words.len() as u64 * 64 * SAVED_PERCENT_MAX / 100;
+        (self.is_complete() && words().map(|word| u64::from(word.count_ones())).sum::<u64>() <= bits_max)
+            .then(|| SavedKeyFilter {
+                fingerprint: self.fingerprint(),
+                words: words().map(u64::to_le_bytes).collect(),
+            })
+    }
+
+    /// Adds the keys of `saved`, which must be all keys of the engine, and marks the filter as complete. Returns
+    /// `false`, and does nothing, if `saved` has another size or other hash functions.
+    pub(super) fn restore(&self, saved: &SavedKeyFilter) -> bool {
+        if saved.words.len() != self.words.len() || saved.fingerprint != self.fingerprint() {
+            return false;
+        }
+        // Pages that are never written take no memory.
+        for (word, bits) in self.words.iter().zip(&saved.words).filter(|(_, bits)| **bits != [0; 8]) {
+            word.fetch_or(u64::from_le_bytes(*bits), Ordering::SeqCst);
+        }
+        self.set_complete(true);
+        true
+    }
+
+    /// The position of a fixed key's bits, which changes if the hash functions do.
+    fn fingerprint(&self) -> (usize, u64) {
+        self.position(KeyRef::new(1, b"fingerprint").hash64())
+    }
+
     /// The number of keys up to which the filter is useful.
     pub(super) fn keys_max(&self) -> usize {
         self.words.len() * 64 / BITS_PER_KEY_MIN
@@ -73,20 +118,25 @@ impl KeyFilter {
     /// Returns the word for `hash` (`None` if the filter is disabled), and the mask of the hash's bits in
     /// that word.
     fn locate(&self, hash: u64) -> (Option<&AtomicU64>, u64) {
+        let (index, mask) = self.position(hash);
+        (self.words.get(index), mask)
+    }
+
+    /// Like [`KeyFilter::locate`], but returns the index of the word.
+    fn position(&self, hash: u64) -> (usize, u64) {
         // Mix the hash again, so that all its bits contribute to both the index and the mask. The row cache
         // already uses some of the original bits to select one of its lock stripes.
         let mixed_hash =
             hash.wrapping_mul(0xd6e8_feb8_6659_fd93).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
         let mask = (0..BITS_SET_PER_KEY).fold(0, |mask, bit| mask | 1 << (mixed_hash >> (6 * bit) & 63));
         let index = (mixed_hash >> 32) as usize & self.words.len().wrapping_sub(1);
-        (self.words.get(index), mask)
+        (index, mask)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::KeyRef;
 
     fn hash(number: u64) -> u64 {
         KeyRef::new(0, &number.to_le_bytes()).hash64()

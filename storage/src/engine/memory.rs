@@ -15,6 +15,7 @@ use crate::family::Family;
 use crate::flush_version::FlushVersions;
 use crate::stats::EngineStats;
 use crate::superseded::SupersededFilter;
+use crate::tree::PrefixRange;
 
 /// The total size that the disk reports after [`MemoryDisk::set_free_bytes`] has limited its free space.
 const LIMITED_DISK_BYTES: u64 = 32 << 10;
@@ -283,7 +284,7 @@ impl Engine for MemoryEngine {
         }
     }
 
-    fn compact(&self) -> Result<(), StorageError> {
+    fn compact(&self, _range: PrefixRange) -> Result<(), StorageError> {
         let mut superseded_filter = SupersededFilter::new(self.flush_versions.all());
         let mut disk = self.disk.state.write();
         // Treat all writes as synced, because RocksDB compacts only data that it has flushed to files.

@@ -5,6 +5,7 @@ mod iterator_pool;
 mod manifest;
 mod memtable;
 mod salvage;
+mod saved_state;
 mod swap;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use rocksdb::{
 };
 
 use crate::disk_space::DiskSpace;
+use crate::encode::first_key_of_prefix;
 use crate::engine::rocks::flush_watchdog::with_flush_watchdog;
 use crate::engine::rocks::iterator_pool::IteratorPool;
 use crate::engine::{Cursor, Engine, FinishSalvage, Tier, Visitor, WalkResult, walk};
@@ -31,6 +33,7 @@ use crate::family::Family;
 use crate::flush_version::FlushVersions;
 use crate::options::StoreOptions;
 use crate::stats::{CorruptionStats, EngineStats};
+use crate::tree::PrefixRange;
 
 /// The number of LSM tree levels for which `stats` reports the number of files.
 const LEVELS: usize = 7;
@@ -72,8 +75,8 @@ pub(crate) struct RocksEngine {
     tuning: tuning::Tuning,
     corruption_stats: Mutex<CorruptionStats>,
     /// Held during long operations (manual compaction, checkpoint, salvage) to prevent the database from
-    /// being reopened. This lock does not block reads.
-    maintenance_lock: Mutex<()>,
+    /// being reopened. Compactions and checkpoints share it. This lock does not block reads.
+    maintenance_lock: RwLock<()>,
     unsynced_write_options: WriteOptions,
     synced_write_options: WriteOptions,
 }
@@ -128,7 +131,7 @@ impl RocksEngine {
             dir,
             tuning,
             corruption_stats: Mutex::default(),
-            maintenance_lock: Mutex::default(),
+            maintenance_lock: RwLock::default(),
             unsynced_write_options: WriteOptions::default(),
             synced_write_options,
         }
@@ -136,6 +139,15 @@ impl RocksEngine {
 
     fn database(&self) -> Result<DbGuard<'_>, StorageError> {
         RwLockReadGuard::try_map(self.open.read(), Option::as_ref).map_err(|_| closed_error())
+    }
+
+    /// Returns the database for a long operation that writes files, and a guard that keeps it from being reopened.
+    fn begin_maintenance(&self) -> Result<(RwLockReadGuard<'_, ()>, Arc<DB>), StorageError> {
+        let guard = self.maintenance_lock.read();
+        if self.is_read_only.load(Ordering::Acquire) {
+            return Err(read_only_error());
+        }
+        Ok((guard, Arc::clone(&*self.database()?)))
     }
 
     fn close(&self, locked_db: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) {
@@ -247,9 +259,7 @@ impl RocksEngine {
         with_flush_watchdog(db, || db.flush()).map_err(|error| self.handle_error(error))
     }
 
-    /// Walks the entries whose keys begin with `key_prefix`. `iterator` returns only keys whose first four
-    /// bytes (the ring position) equal those of `key_prefix`, which is true of every key that begins with
-    /// `key_prefix`.
+    /// Walks the rows of the Redis key whose row keys begin with `key_prefix`.
     fn walk_prefix(
         &self,
         iterator: &mut DBRawIterator<'_>,
@@ -276,6 +286,11 @@ fn closed_error() -> StorageError {
 fn family(db: &DB, family: Family) -> Result<impl AsColumnFamilyRef + '_, StorageError> {
     db.cf_handle(family.name())
         .ok_or_else(|| StorageError::corrupt(format!("column family {} is missing", family.name())))
+}
+
+fn flush_all_families(db: &DB) -> Result<(), StorageError> {
+    let flush = |column_family| db.flush_cf(&family(db, column_family)?).map_err(storage_error);
+    with_flush_watchdog(db, || Family::ALL.into_iter().try_for_each(flush))
 }
 
 fn int_property(db: &DB, name: &rocksdb::properties::PropName) -> u64 {
@@ -349,7 +364,7 @@ impl Engine for RocksEngine {
         if !self.is_read_only.load(Ordering::Acquire) {
             return Ok(());
         }
-        let maintenance_guard = self.maintenance_lock.try_lock_for(MAINTENANCE_WAIT_MAX);
+        let maintenance_guard = self.maintenance_lock.try_write_for(MAINTENANCE_WAIT_MAX);
         let mut locked_db = self.open.write();
         // Another thread may have reopened the database in the meantime.
         if !self.is_read_only.load(Ordering::Acquire) {
@@ -410,22 +425,41 @@ impl Engine for RocksEngine {
     }
 
     fn checkpoint(&self, target_dir: &Path) -> Result<(), StorageError> {
-        let _maintenance = self.maintenance_lock.lock();
-        if self.is_read_only.load(Ordering::Acquire) {
-            return Err(read_only_error());
-        }
-        let db = Arc::clone(&*self.database()?);
+        let (_maintenance_guard, db) = self.begin_maintenance()?;
         with_flush_watchdog(&db, || Checkpoint::new(&*db)?.create_checkpoint(target_dir))
             .map_err(storage_error)
     }
 
-    fn compact(&self) -> Result<(), StorageError> {
-        let maintenance_guard = self.maintenance_lock.lock();
-        if self.is_read_only.load(Ordering::Acquire) {
-            return Err(read_only_error());
-        }
-        let db = Arc::clone(&*self.database()?);
+    fn flush_memtables(&self) -> Result<(), StorageError> {
+        let (_maintenance_guard, db) = self.begin_maintenance()?;
+        flush_all_families(&db)
+    }
+
+    fn disk_bytes(&self, start: &[u8], end: &[u8]) -> u64 {
+        let Some(db) = self.database().ok().filter(|_| start < end) else { return 0 };
+        db.get_approximate_sizes(&[rocksdb::Range::new(start, end)]).into_iter().sum()
+    }
+
+    fn shut_down(&self, state: &dyn Fn() -> Option<Vec<u8>>) -> Result<(), StorageError> {
+        let result = self.flush_memtables().and_then(|()| {
+            // Read the sequence number first, so that a concurrent write invalidates the state.
+            let sequence = self.database()?.latest_sequence_number();
+            let Some(state) = state() else { return Ok(()) };
+            saved_state::write(&self.dir, sequence, &state).map_err(|error| path_error(&self.dir, &error))
+        });
+        self.database()?.cancel_all_background_work(false);
+        result
+    }
+
+    fn take_saved_state(&self) -> Option<Vec<u8>> {
+        let (_maintenance_guard, db) = self.begin_maintenance().ok()?;
+        saved_state::take(&self.dir, db.latest_sequence_number())
+    }
+
+    fn compact(&self, range: PrefixRange) -> Result<(), StorageError> {
+        let (maintenance_guard, db) = self.begin_maintenance()?;
         let mut options = rocksdb::CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::ForceOptimized);
         let background_error_count = || int_property(&db, properties::BACKGROUND_ERRORS);
         let errors_before = background_error_count();
@@ -434,7 +468,8 @@ impl Engine for RocksEngine {
             // `compact_range_opt` first flushes the writes that have arrived since the flush above, so it too
             // needs the watchdog that repeats lost flush requests. It does not return errors, so a failure is
             // detected by comparing RocksDB's count of background errors before and after.
-            db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
+            let [start, end] = [range.from, range.end].map(first_key_of_prefix);
+            db.compact_range_opt(Some(start), Some(end), &options);
             Ok(())
         })?;
         if background_error_count() == errors_before {

@@ -1,9 +1,9 @@
 //! Recounts: scans that determine the number of live keys in a slot.
 //!
 //! Commits keep a key count for each slot up to date. The count becomes *inexact* if a commit cannot tell
-//! whether a key existed before, or if some keys may have expired. After a restart, every slot is
+//! whether a key existed before, or if some keys may have expired. After a crash, every slot is
 //! *uncounted*: it has no count at all. A recount makes the count exact again. It scans every key of the
-//! slot, so after a restart it also fills the *key filter*: the row cache's Bloom filter of all keys.
+//! slot, so after a crash it also fills the *key filter*: the row cache's Bloom filter of all keys.
 
 use std::sync::atomic::Ordering;
 

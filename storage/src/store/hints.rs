@@ -3,6 +3,8 @@
 //! the write. If a hint cannot be kept, its slot gets a *repair mark*, which requests anti-entropy for the
 //! slot.
 
+use std::sync::atomic::Ordering;
+
 use super::Store;
 use crate::batch::Batch;
 use crate::encode::{assemble_row, decode_row_key, decode_row_value, put_expiry_key, put_key};
@@ -268,6 +270,7 @@ impl Store {
         if batch.is_empty() {
             return Ok(());
         }
+        self.background_writes.fetch_add(1, Ordering::Relaxed);
         self.engine.write(batch.encoded(), false).map_err(|error| self.handle_write_error(&error))
     }
 }

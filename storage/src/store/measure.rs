@@ -62,9 +62,7 @@ pub struct EvictionSample {
 }
 
 impl Store {
-    /// Measures a page of live keys. Also removes the elements of any deleted collection that it finds.
-    /// Compaction does not drop such elements, so they would otherwise occupy the disk until tombstone GC
-    /// runs, which is much later. May block; calls must not overlap.
+    /// Measures a page of live keys. May block.
     pub fn measure(&self, request: &MeasureRequest) -> Result<MeasuredPage, StorageError> {
         let (mut page, mut keys_left) = (MeasuredPage::default(), request.keys_max);
         let ranges =
@@ -92,7 +90,7 @@ impl Store {
         let visibility = self.visibility();
         let spec =
             ScanSpec { db: None, from: range.from, end: range.end, detail: Detail::Digest(&visibility) };
-        let (mut keys_scanned, mut deleted_collections) = (0, Vec::new());
+        let mut keys_scanned = 0;
         page.next = scan::for_each_key(self.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
             keys_scanned = scanned_key.keys_scanned;
             let Some((db, key, record)) = scanned_key.entry else { return true };
@@ -123,17 +121,9 @@ impl Store {
                         recent_reads,
                     });
                 }
-            } else if scanned_key.element_count > 0
-                && record.elements().is_none()
-                && record.base() != Version::ZERO
-            {
-                deleted_collections.push((db, key.to_vec(), record.base()));
             }
             keys_scanned < keys_max
         })?;
-        for (db, key, base) in deleted_collections {
-            self.remove_superseded_elements(KeyRef::new(db, &key), base)?;
-        }
         Ok(keys_scanned)
     }
 

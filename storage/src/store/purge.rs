@@ -180,25 +180,6 @@ impl Store {
         Ok(())
     }
 
-    /// Removes up to [`BATCH_ROWS_MAX`] element rows of `key` that are superseded by its register, whose
-    /// version is `base`. This need not wait for the GC watermark, because the register stays, and hides any
-    /// old element that arrives again.
-    pub(super) fn remove_superseded_elements(
-        &self,
-        key: KeyRef<'_>,
-        base: Version,
-    ) -> Result<(), StorageError> {
-        let mut deletion_budget = 0..BATCH_ROWS_MAX;
-        let should_delete = |row: &Row<'_>| {
-            matches!(row.cell, Cell::Element { .. })
-                && row.version <= base
-                && deletion_budget.next().is_some()
-        };
-        let add_deletions =
-            |batch: &mut Batch| delete_rows(self.engine.as_ref(), key, batch, should_delete).map(drop);
-        self.remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, |batch| self.write_unsynced(batch)).map(drop)
-    }
-
     /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at `watermark`. Must not
     /// be called while a commit to the key is in flight.
     fn find_purgeable_rows(

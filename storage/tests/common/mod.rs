@@ -193,3 +193,10 @@ pub(crate) fn copy_with_fresh_trees(store: &Store) -> Store {
     }
     copy
 }
+
+/// `length` incompressible bytes, which depend on `seed`.
+pub(crate) fn random_bytes(seed: usize, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
+    bytes
+}

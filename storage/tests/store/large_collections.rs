@@ -20,7 +20,7 @@ contract! {
     a_projection_is_the_same_whether_it_is_read_from_the_cache_or_from_disk,
     a_collection_can_be_cached_while_writes_keep_arriving,
     a_projection_includes_a_long_string_that_hides_the_collection,
-    a_size_measurement_counts_elements_and_removes_the_elements_of_deleted_collections,
+    a_size_measurement_counts_only_live_elements_and_reclamation_removes_the_others,
 }
 
 fn open(disk: &Disk) -> Store {
@@ -171,7 +171,7 @@ fn a_collection_can_be_cached_while_writes_keep_arriving(disk: &Disk) {
     assert_eq!(open(disk).read(key).unwrap(), from_cache);
 }
 
-fn a_size_measurement_counts_elements_and_removes_the_elements_of_deleted_collections(disk: &Disk) {
+fn a_size_measurement_counts_only_live_elements_and_reclamation_removes_the_others(disk: &Disk) {
     let store = open(disk);
     let request = MeasureRequest {
         from: 0,
@@ -191,6 +191,6 @@ fn a_size_measurement_counts_elements_and_removes_the_elements_of_deleted_collec
     );
     commit(&store, &[delete(KEY, 7)]);
     assert_eq!(store.measure(&request).unwrap().bytes, 0);
-    store.compact().unwrap();
+    assert!(store.reclaim(store.compaction_range(0, u64::MAX).unwrap(), 0, &AtomicBool::new(false)).unwrap());
     assert_eq!(store.stats().engine.rows_estimated, 1, "only the tombstone remains");
 }

@@ -24,6 +24,10 @@ mod long_strings;
 #[cfg(feature = "rocksdb")]
 mod memory;
 mod purge;
+#[cfg(feature = "rocksdb")]
+mod reclaim;
+#[cfg(feature = "rocksdb")]
+mod shutdown;
 mod stress;
 mod sweep;
 mod tree;

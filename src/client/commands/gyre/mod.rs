@@ -1,5 +1,5 @@
 //! The `GYRE` subcommands: this node's view of the cluster ([`status`]), key placement, anti-entropy, ring
-//! transitions and backups.
+//! transitions, compaction and backups.
 
 pub mod backup;
 pub mod hotkeys;
@@ -12,7 +12,7 @@ use gyre_cluster::control::ControlInput;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::Topology;
-use gyre_commands::args::{is_keyword, parse_text};
+use gyre_commands::args::{is_keyword, number, parse_text};
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
@@ -53,6 +53,34 @@ pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
     };
     node.notify_control(input);
     Ok(Reply::Ok)
+}
+
+/// `GYRE COMPACT` starts a compaction of this node's store. `GYRE COMPACT STATUS` reports the progress of the most
+/// recent one.
+pub fn compact(node: &Node, args: Args<'_>) -> CommandResult {
+    match args.len() {
+        2 => node.reclaimer.request_compaction(),
+        3 if is_keyword(args.arg(2), "STATUS") => return Ok(compaction_status(node)),
+        _ => return Err(CommandError::SYNTAX),
+    }
+    Ok(Reply::Ok)
+}
+
+fn compaction_status(node: &Node) -> Reply {
+    let status = node.reclaimer.status();
+    let (state, error) = match status.result {
+        None => (if status.is_running { "running" } else { "none" }, Reply::Null),
+        Some(Ok(())) => ("done", Reply::Null),
+        Some(Err(error)) => ("failed", Reply::text(error.to_string())),
+    };
+    Reply::map([
+        ("node", Reply::text(node.id.to_string())),
+        ("state", Reply::text(state)),
+        ("total-bytes", number(status.total_bytes)),
+        ("done-bytes", number(status.done_bytes)),
+        ("disk-bytes", number(node.store.stats().engine.table_bytes)),
+        ("error", error),
+    ])
 }
 
 /// The slot of `key`, and the key's replicas in preference list order.

@@ -16,7 +16,7 @@ use crc::{CRC_32_ISCSI, Crc};
 use crate::error::StorageError;
 
 const BLOCK_BYTES: usize = 32 << 10;
-static CRC32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
+pub(super) static CRC32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 
 /// Checks the manifest of the database in `dir`. If the manifest cannot be read, the check passes, and
 /// RocksDB reports the error when it opens the database.

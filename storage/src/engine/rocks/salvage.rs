@@ -23,9 +23,11 @@ use rocksdb::{DB, DBRawIterator, ErrorKind, Options, ReadOptions, WriteBatch, Wr
 
 use super::flush_watchdog::with_flush_watchdog;
 use super::swap::{self, SCRATCH_DIR};
-use super::{RocksEngine, family, int_property, path_error, storage_error};
+use super::{RocksEngine, family, flush_all_families, int_property, path_error, storage_error};
 use crate::batch::Batch;
-use crate::encode::{PREFIX_BYTES, assemble_row, decode_row_key, decode_row_value, put_expiry_key};
+use crate::encode::{
+    PREFIX_BYTES, assemble_row, decode_row_key, decode_row_value, first_key_of_prefix, put_expiry_key,
+};
 use crate::engine::{Engine, FinishSalvage};
 use crate::error::StorageError;
 use crate::family::Family;
@@ -59,7 +61,7 @@ impl RocksEngine {
         has_other_replicas: bool,
         finish: &mut FinishSalvage<'_>,
     ) -> Result<(), StorageError> {
-        let _maintenance_guard = self.maintenance_lock.lock();
+        let _maintenance_guard = self.maintenance_lock.write();
         let source = Arc::clone(&*self.database()?);
         let needed_bytes = int_property(&source, properties::LIVE_SST_FILES_SIZE);
         if self.disk_space().free_bytes < needed_bytes {
@@ -109,7 +111,8 @@ impl RocksEngine {
             let checkpoint = open_repaired_checkpoint(&copy.source, &scratch.join(REPAIRED_CHECKPOINT_DIR))?;
             gaps.iter().try_for_each(|gap| copy.copy_rows(&checkpoint, *gap).map(drop))?;
         }
-        copy.flush()?;
+        // With empty memtables, little of the write-ahead log must be replayed when the copy is opened again.
+        flush_all_families(&copy.target)?;
         (0..REPLAY_PASSES).try_for_each(|_| copy.replay_log())?;
         Ok((copy, gaps))
     }
@@ -175,15 +178,6 @@ impl SalvageCopy {
             batch.delete_range(first_key_of_prefix(gap.from), first_key_of_prefix(gap.from + 1));
         });
         self.target.write_opt(batch, &self.options).map_err(storage_error)
-    }
-
-    /// Flushes the copy's memtables, so that little of its write-ahead log must be replayed when the copy is
-    /// opened again.
-    fn flush(&self) -> Result<(), StorageError> {
-        let flush = |column_family| {
-            self.target.flush_cf(&family(&self.target, column_family)?).map_err(storage_error)
-        };
-        with_flush_watchdog(&self.target, || Family::ALL.into_iter().try_for_each(flush))
     }
 
     /// Replays the corrupt database's write-ahead log into the copy, up to the latest write.
@@ -310,11 +304,4 @@ fn is_intact(rows: &DBRawIterator<'_>) -> Result<bool, StorageError> {
 
 fn prefix_of(row_key: &[u8]) -> u64 {
     row_key.first_chunk::<PREFIX_BYTES>().map_or(0, |prefix| u64::from(u32::from_be_bytes(*prefix)))
-}
-
-/// The RocksDB key at which `prefix` begins: rows with `prefix` or a greater one sort at or after this key,
-/// and all other rows sort before it.
-fn first_key_of_prefix(prefix: u64) -> Vec<u8> {
-    // `PREFIX_END` does not fit in four bytes. It maps to 16 bytes of `0xff`, which sort after every row key.
-    u32::try_from(prefix).map_or_else(|_| vec![u8::MAX; 16], |prefix| prefix.to_be_bytes().to_vec())
 }

@@ -36,7 +36,7 @@ fn writes_do_not_try_to_reopen_the_database_again_after_a_failed_attempt() {
     let engine = open(dir.path());
     engine.stop_writes();
     // Holding this lock makes the next attempt to reopen the database fail.
-    let maintenance_guard = engine.maintenance_lock.lock();
+    let maintenance_guard = engine.maintenance_lock.read();
     assert!(matches!(put(&engine, "a"), Err(StorageError::Full { .. })));
     drop(maintenance_guard);
     assert!(matches!(put(&engine, "a"), Err(StorageError::Full { .. })));

@@ -1,0 +1,183 @@
+//! Measures *garbage*: the disk space that a compaction would free.
+//!
+//! Some garbage is visible to a scan: superseded rows, and rows that a flush or a trim has deleted. The rest
+//! consists of entries that were overwritten or deleted in the engine, for example by the expiry sweeper. It
+//! shows only in that a range takes more disk space than its rows would take uncompressed.
+
+use std::sync::Arc;
+
+use crate::encode::{decode_row_key, first_key_of_prefix};
+use crate::engine::{Advance, Engine, Tier};
+use crate::error::StorageError;
+use crate::family::Family;
+use crate::row::Cell;
+use crate::superseded::SupersededFilter;
+use crate::tree::PrefixRange;
+use crate::version::Version;
+
+/// An upper bound on what an entry takes in an SST file besides its key and value: its sequence number, its
+/// lengths, and its share of the index and the Bloom filter.
+const ENTRY_OVERHEAD_BYTES: usize = 16;
+/// A page ends once it has at least this many bytes and [`PAGE_ENTRIES_MIN`] entries.
+const PAGE_BYTES_MIN: u64 = 128 << 10;
+/// The engine reports sizes in whole blocks, and a block may hold a single large value. A page must therefore
+/// span several entries for its size on disk to be accurate.
+const PAGE_ENTRIES_MIN: usize = 8;
+/// The number of pages from which [`estimate`] extrapolates.
+const SAMPLE_COUNT: u64 = 8;
+
+/// The uncompressed size of some rows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RowBytes {
+    pub(crate) live: u64,
+    pub(crate) obsolete: u64,
+}
+
+impl RowBytes {
+    /// The garbage in `disk_bytes`, which is the space that the range of these rows takes in SST files.
+    pub(crate) fn garbage_in(self, disk_bytes: u64) -> u64 {
+        let visible = scale(disk_bytes, self.obsolete, self.live + self.obsolete);
+        visible.max(disk_bytes.saturating_sub(self.live))
+    }
+}
+
+/// A run of consecutive rows, classified as live or obsolete.
+#[derive(Debug, Default)]
+pub(crate) struct Page {
+    pub(crate) bytes: RowBytes,
+    /// The keys of the obsolete entries that a compaction might not drop. The compaction filter must have seen the
+    /// row that supersedes an entry. But a register sorts after its key's elements, and the elements or parts of a
+    /// large value fill many files, which need not be compacted together.
+    pub(crate) entries_to_delete: Vec<Vec<u8>>,
+    /// The position prefix of the first row.
+    first_prefix: Option<u64>,
+    /// The row key at which the next page starts; `None` at the end of the range.
+    pub(crate) next: Option<Vec<u8>>,
+}
+
+/// The element rows of one key that count as live unless the key has a newer register.
+#[derive(Default)]
+struct PendingElements {
+    key_prefix: Vec<u8>,
+    /// The row key, version and size of each row.
+    rows: Vec<(Vec<u8>, Version, u64)>,
+}
+
+impl Page {
+    /// Reads the page that starts at the row key `start`, and ends before `end` at the latest. `filter` must be
+    /// new, or have seen the pages that precede this one. May block.
+    pub(crate) fn read(
+        engine: &dyn Engine,
+        filter: &mut SupersededFilter,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<Page, StorageError> {
+        let (mut page, mut pending, mut entry_count) = (Page::default(), PendingElements::default(), 0);
+        engine.walk_range(Family::Rows, start, Some(end), &mut |row_key, value| {
+            if page.bytes.live + page.bytes.obsolete >= PAGE_BYTES_MIN && entry_count >= PAGE_ENTRIES_MIN {
+                page.next = Some(row_key.to_vec());
+                return Ok(Advance::Stop);
+            }
+            entry_count += 1;
+            let row = decode_row_key(row_key)?;
+            let bytes = (row_key.len() + value.len() + ENTRY_OVERHEAD_BYTES) as u64;
+            page.first_prefix.get_or_insert(row.prefix.into());
+            let key_prefix = row_key.get(..row.key_prefix_len).unwrap_or_default();
+            if key_prefix != pending.key_prefix {
+                pending.rows.clear();
+                key_prefix.clone_into(&mut pending.key_prefix);
+            }
+            let is_obsolete = filter.should_drop(row_key, value);
+            *(if is_obsolete { &mut page.bytes.obsolete } else { &mut page.bytes.live }) += bytes;
+            match (row.cell, row.part_index) {
+                (Cell::Register, None) => page.supersede(&mut pending, row.version),
+                _ if filter.is_flushed(row.db, row.version) => {}
+                (Cell::Element { .. } | Cell::Register, _) if is_obsolete => {
+                    page.entries_to_delete.push(row_key.to_vec());
+                }
+                (Cell::Element { .. }, _) => pending.rows.push((row_key.to_vec(), row.version, bytes)),
+                _ => {}
+            }
+            Ok(Advance::Next)
+        })?;
+        if !pending.rows.is_empty()
+            && page.next.is_some()
+            && let Some(register_version) = register_version(engine, &pending.key_prefix)?
+        {
+            page.supersede(&mut pending, register_version);
+        }
+        Ok(page)
+    }
+
+    fn supersede(&mut self, pending: &mut PendingElements, register_version: Version) {
+        for (row_key, _, bytes) in pending.rows.drain(..).filter(|row| row.1 <= register_version) {
+            self.bytes.live -= bytes;
+            self.bytes.obsolete += bytes;
+            self.entries_to_delete.push(row_key);
+        }
+    }
+}
+
+/// The version of the newest register row of the key whose row keys begin with `key_prefix`.
+fn register_version(engine: &dyn Engine, key_prefix: &[u8]) -> Result<Option<Version>, StorageError> {
+    let mut version = None;
+    engine.walk_key(key_prefix, Tier::Disk, &mut |row_key, _| {
+        let row = decode_row_key(row_key)?;
+        if row.cell != Cell::Register {
+            return Ok(Advance::Register);
+        }
+        version = row.part_index.is_none().then_some(row.version);
+        Ok(Advance::Stop)
+    })?;
+    Ok(version)
+}
+
+/// The space that the rows of `range` take in SST files.
+pub(crate) fn disk_bytes(engine: &dyn Engine, range: PrefixRange) -> u64 {
+    engine.disk_bytes(&first_key_of_prefix(range.from), &first_key_of_prefix(range.end))
+}
+
+/// The position prefix that holds byte number `offset` of `range` on disk, or the last prefix of `range` if it has
+/// no such byte. `range` must not be empty.
+pub(crate) fn prefix_at(engine: &dyn Engine, range: PrefixRange, offset: u64) -> u64 {
+    let (mut low, mut high) = (range.from, range.end - 1);
+    while low < high {
+        let middle = low.midpoint(high);
+        if disk_bytes(engine, PrefixRange { end: middle + 1, ..range }) > offset {
+            high = middle;
+        } else {
+            low = middle + 1;
+        }
+    }
+    low
+}
+
+/// Estimates the garbage in `range`, in bytes, by systematic sampling: it reads [`SAMPLE_COUNT`] pages that are
+/// evenly spaced on disk, starting at an offset that `seed` selects. May block.
+pub(crate) fn estimate(
+    engine: &dyn Engine,
+    flush_versions: &Arc<Vec<Version>>,
+    range: PrefixRange,
+    seed: u64,
+) -> Result<u64, StorageError> {
+    let stride_bytes = disk_bytes(engine, range) / SAMPLE_COUNT;
+    let Some(first_offset) = seed.checked_rem(stride_bytes) else { return Ok(0) };
+    let (end, mut garbage_bytes) = (first_key_of_prefix(range.end), 0);
+    for sample in 0..SAMPLE_COUNT {
+        let prefix = prefix_at(engine, range, first_offset + sample * stride_bytes);
+        let filter = &mut SupersededFilter::new(Arc::clone(flush_versions));
+        let page = Page::read(engine, filter, &first_key_of_prefix(prefix), &end)?;
+        // The engine attributes a block to a key just after the block's last one. If `prefix` has no rows, the
+        // block that is attributed to it therefore precedes the page.
+        let start = first_key_of_prefix(prefix + u64::from(page.first_prefix != Some(prefix)));
+        let page_disk_bytes = engine.disk_bytes(&start, page.next.as_ref().unwrap_or(&end));
+        garbage_bytes += scale(stride_bytes, page.bytes.garbage_in(page_disk_bytes), page_disk_bytes);
+    }
+    Ok(garbage_bytes)
+}
+
+/// `value * numerator / denominator`, for a fraction of at most 1; 0 if `denominator` is 0.
+fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
+    let scaled = (u128::from(value) * u128::from(numerator)).checked_div(denominator.into()).unwrap_or(0);
+    u64::try_from(scaled).unwrap_or(value)
+}
