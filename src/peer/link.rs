@@ -122,6 +122,7 @@ pub struct Link {
     /// Whether the socket was full and has become writable since the last call of [`Link::should_ping`]. That
     /// counts as progress of the link.
     has_become_writable: Cell<bool>,
+    has_dropped_message: Cell<bool>,
     statistics: Arc<LinkStatistics>,
 }
 
@@ -156,6 +157,7 @@ impl Link {
             is_dirty: Cell::new(false),
             stall_detector: Cell::default(),
             has_become_writable: Cell::new(false),
+            has_dropped_message: Cell::new(false),
             statistics: peers.statistics(peer.identity.node),
         })
     }
@@ -180,7 +182,7 @@ impl Link {
         if queued_bytes > 0 && queued_bytes + counted_bytes(total_bytes) > QUEUE_BYTES_MAX
             || !queue.frame_writer.is_within_limit(total_bytes)
         {
-            self.statistics.count_dropped_message();
+            self.record_dropped_message();
             return false;
         }
         if FrameWriter::needs_chunks(total_bytes) {
@@ -201,10 +203,15 @@ impl Link {
             >= if for_large_request { LARGE_REQUEST_HIGH_WATER_BYTES } else { QUEUE_HIGH_WATER_BYTES }
     }
 
-    /// Whether any large messages are queued. If so, a small message that is queued now may arrive before
-    /// them.
-    pub fn has_large_messages(&self) -> bool {
-        self.queue.borrow().large_message_bytes > 0
+    pub(super) fn record_dropped_message(&self) {
+        self.statistics.count_dropped_message();
+        self.has_dropped_message.set(true);
+    }
+
+    /// Whether a small message that is queued now arrives after all earlier ones. That is not the case if one was
+    /// dropped, or if a large one is still queued.
+    pub fn is_in_order(&self) -> bool {
+        !self.has_dropped_message.get() && self.queue.borrow().large_message_bytes == 0
     }
 
     /// Sends the queued data without blocking. A background task sends any remainder.

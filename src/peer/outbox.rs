@@ -229,14 +229,15 @@ impl Outboxes {
 
     /// Flushes and closes all links. `is_drained` means that this worker has finished every request that it
     /// has started. In that case the worker first sends [`Message::Closing`], which tells each peer that any
-    /// of the peer's requests that remain unanswered were never started. No `Closing` is sent on a link with
-    /// queued large messages, because the `Closing` could overtake a large reply, and the peer would wrongly
-    /// conclude that the request was never started.
+    /// of the peer's requests that remain unanswered were never started.
+    ///
+    /// `Closing` must not overtake a reply, or the peer would run the request again. It is therefore sent only on
+    /// the outbound links, which carry the replies, and only if they have [kept all in order](Link::is_in_order).
     pub fn close_all(&mut self, timestamp: Hlc, is_drained: bool) {
-        for link in self.by_id.all() {
-            if is_drained && !link.has_large_messages() {
-                link.push(&Message::Closing, timestamp, &mut self.shared_buffers);
-            }
+        for link in self.by_node.all().filter(|link| is_drained && link.is_in_order()) {
+            link.push(&Message::Closing, timestamp, &mut self.shared_buffers);
+        }
+        for link in self.by_node.all().chain(self.by_id.all()).filter(|link| !link.is_closed()) {
             link.flush();
             link.close();
         }
@@ -324,6 +325,29 @@ mod tests {
             Ok(_) = outbound_socket.read_u8() => true,
             Ok(_) = inbound_socket.read_u8() => false,
         }
+    }
+
+    /// Closes an outbound and an inbound link after `prepare`. Returns how many bytes each has carried.
+    async fn bytes_sent_on_closing(prepare: impl FnOnce(&Link)) -> [usize; 2] {
+        let mut outboxes = Outboxes::default();
+        let (outbound, mut outbound_socket) = link_to(PEER).await;
+        let (inbound, mut inbound_socket) = link_to(PEER).await;
+        prepare(&outbound);
+        outboxes.register_outbound(Rc::clone(&outbound));
+        outboxes.assign_id(inbound);
+        outboxes.assign_id(outbound);
+        outboxes.close_all(Hlc::default(), true);
+        let mut bytes = Vec::new();
+        [
+            outbound_socket.read_to_end(&mut bytes).await.unwrap(),
+            inbound_socket.read_to_end(&mut bytes).await.unwrap(),
+        ]
+    }
+
+    #[tokio::test]
+    async fn closing_is_announced_only_on_the_link_that_has_carried_all_replies() {
+        assert!(matches!(bytes_sent_on_closing(|_| ()).await, [(1..), 0]));
+        assert_eq!(bytes_sent_on_closing(Link::record_dropped_message).await, [0, 0]);
     }
 
     #[tokio::test]

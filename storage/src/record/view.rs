@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use super::{Collection, CounterCell, Record};
 use crate::elements::{ChunkedString, ElementKind, Elements};
-use crate::hyperloglog;
 use crate::row::StringEncoding;
 use crate::version::{UnixMillis, Version};
 
@@ -85,13 +84,10 @@ impl Record {
     }
 
     /// The memory that the record takes once its string has been assembled from chunks, in bytes. That
-    /// exceeds [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored, and for a small
-    /// HyperLogLog.
+    /// exceeds [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored.
     pub fn assembled_bytes(&self) -> usize {
-        let has_sketch = self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
-        let bytes = self.bytes().max(if has_sketch { hyperloglog::DENSE_BYTES } else { 0 });
         let chunked_elements = self.elements().filter(|elements| elements.len(ElementKind::Chunk) > 0);
-        bytes.max(chunked_elements.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
+        self.bytes().max(chunked_elements.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
     }
 
     /// Returns an equal record on which [`Record::view`] can be called without enlarging the row cache.
