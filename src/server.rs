@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-use gyre_cluster::control::ControlInput;
 use gyre_storage::{StorageError, Store, StoreOptions};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -133,10 +132,6 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     }
     node.is_stopping.store(true, Ordering::Release);
     node.reclaimer.stop();
-    // Wake the control plane now, so that it sees `is_stopping` and announces the shutdown to the peers. The
-    // peers then send this node no new requests. Requests that the node has already received are still
-    // answered.
-    node.notify_control(ControlInput::Tick);
     let control_thread = worker_threads.remove(0);
     (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.request_stop()));
     join(worker_threads);

@@ -33,6 +33,7 @@ impl Connections {
             resumable: RefCell::default(),
             waiting_for_peers: RefCell::default(),
             announced_epoch: Cell::new(0),
+            forwarded_request_count: Cell::new(0),
             unconfirmed_peers: RefCell::default(),
             expiry_poll_wakeup: Rc::default(),
             http: HttpState::default(),

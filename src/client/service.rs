@@ -369,7 +369,9 @@ impl Clients for Connections {
         let is_busy = |connection: &Rc<Connection>| {
             !connection.is_closed() && connection.session.borrow().pipeline.in_flight() > 0
         };
-        self.http.requests_in_flight.get() > 0 || self.all().iter().any(is_busy)
+        self.http.requests_in_flight.get() > 0
+            || self.forwarded_request_count.get() > 0
+            || self.all().iter().any(is_busy)
     }
 
     fn close_all(&self) {

@@ -52,6 +52,8 @@ pub struct Connections {
     pub(super) expiry_poll_wakeup: Rc<Notify>,
     pub http: HttpState,
     pub executor: Rc<Executor<CommandContext>>,
+    /// The number of transaction requests in progress that other nodes or workers have forwarded.
+    pub(super) forwarded_request_count: Cell<usize>,
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
     /// This worker's cached copy of the function libraries that clients have loaded with `FUNCTION LOAD`.

@@ -5,6 +5,7 @@
 //! and an *attempt* is one optimistic execution of a batch.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gyre_cluster::coordinator::{Coordinator, ReadMode, Shell as _};
@@ -273,6 +274,7 @@ impl Connections {
     ) {
         let worker = Rc::clone(worker);
         if let Ok(request) = wire::decode_request(bytes) {
+            self.forwarded_request_count.update(|count| count + 1);
             let cx =
                 CommandContext::without_connection(worker, self, request.options.db, request.options.levels)
                     .with_user(request.options.user.map(UserId));
@@ -283,6 +285,7 @@ impl Connections {
                 cx.encode_effects(&mut response);
                 wire::put_replies(&mut response, &replies, resp);
                 respond(cx.worker(), origin, response);
+                cx.connections().forwarded_request_count.update(|count| count - 1);
             });
         } else if bytes.starts_with(&[REMOTE_KEY_MARKER]) {
             // A transaction on another node is accessing a large collection that this node stores.
@@ -315,6 +318,10 @@ fn respond(worker: &Rc<Worker>, origin: RequestOrigin, response: Vec<u8>) {
 /// Runs a forwarded request. If this node does not know the request's ACL user, it first reloads the ACL
 /// users, because the user may have been created only just now.
 async fn run_forwarded(cx: &CommandContext, request: Request) -> Vec<Reply> {
+    // A stopping node declines the requests of other nodes, which then run them themselves.
+    if request.forwarded_by.is_some() && cx.node().is_stopping.load(Ordering::Acquire) {
+        return Vec::new();
+    }
     let users = &cx.shared().users;
     if cx.user().is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
         let error = Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(cx.node())));

@@ -175,7 +175,7 @@ fn control_context(worker: &Worker) -> ControlContext {
         incarnation: node.incarnation(),
         are_keys_tracked: node.are_keys_tracked(),
         do_workers_have_same_peers: node.peers.all_workers_have_same_peers(),
-        is_stopping: node.is_stopping.load(Ordering::Acquire),
+        is_stopping: node.is_drained(),
     }
 }
 

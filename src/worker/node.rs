@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -118,6 +118,8 @@ pub struct Node {
     pub run_id: String,
     /// Set on SIGTERM or SIGINT: the node accepts no new connections, and then stops.
     pub is_stopping: AtomicBool,
+    /// The number of workers that have finished their commands since `is_stopping` was set.
+    pub(super) drained_worker_count: AtomicUsize,
     /// Set while the size of the data is at or above the `max-data` limit and no key can be evicted. This
     /// node then rejects client writes that add data, but still accepts rows from peers, including
     /// tombstones.
@@ -212,6 +214,7 @@ impl Node {
             start_instant,
             run_id: format!("{nonce:032x}{:08x}", std::process::id()),
             is_stopping: AtomicBool::new(false),
+            drained_worker_count: AtomicUsize::new(0),
             is_over_max_data: AtomicBool::new(false),
             fatal_error: OnceLock::new(),
             must_rejoin: AtomicBool::new(false),
@@ -451,6 +454,11 @@ impl Node {
         if let Err(error) = merged {
             tracing::error!(%error, "cannot store the topology");
         }
+    }
+
+    /// Whether the node is stopping, and all workers that serve clients have finished their commands.
+    pub fn is_drained(&self) -> bool {
+        self.drained_worker_count.load(Ordering::Acquire) >= self.client_worker_count().into()
     }
 
     /// Number of workers that serve clients.

@@ -3,12 +3,15 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use gyre_cluster::control::ControlInput;
 use gyre_cluster::coordinator::{Coordinator, CoordinatorConfig};
 use tokio::runtime;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{LocalSet, spawn_local};
+use tokio::time::Instant;
 
 use crate::worker::clients::Clients;
 use crate::worker::disk::DISK_THREADS_MAX;
@@ -23,6 +26,11 @@ const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BACKGROUND_NICENESS: i32 = 5;
 /// How long commands in progress may take to finish during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long commands in progress may delay the announcement of the shutdown. This is part of [`STOP_TIMEOUT`].
+const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(3);
+/// How long a node keeps serving its peers after it has announced its shutdown, so that no request is on its way
+/// when the links close.
+const ANNOUNCEMENT_GRACE: Duration = Duration::from_millis(100);
 
 /// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `mailbox_receiver` is the
 /// receiving end of the worker's mailbox. `on_start` is called once the worker has been created, and may
@@ -146,12 +154,34 @@ async fn close_timed_out_connections(worker: Rc<Worker>) {
 }
 
 /// Waits a bounded time for commands in progress to finish, then closes all connections.
+///
+/// The node announces its shutdown only once the commands and transactions of all workers have finished. Peers
+/// ignore the priority claims of a node that they consider down, so a transaction that was still running on a
+/// contended key would starve.
 async fn stop(worker: &Rc<Worker>) {
+    let (node, started_at) = (worker.node(), Instant::now());
     worker.clients.stop_accepting_requests();
+    wait_until_idle(worker, started_at + ANNOUNCEMENT_DELAY_MAX, || worker.clients.are_busy()).await;
+    node.drained_worker_count.fetch_add(1, Ordering::AcqRel);
+    node.notify_control(ControlInput::Tick);
+    wait_until_idle(worker, started_at + STOP_TIMEOUT, || !node.is_drained()).await;
+    if worker.index > 0 && worker.step(|tick| tick.shell.outboxes.is_any_connected()) {
+        tokio::time::sleep(ANNOUNCEMENT_GRACE).await;
+    }
     // `Worker::operations_in_flight` includes the operations that peers have forwarded to this node. These
     // must finish too, because clients of those peers are waiting for the results.
     let is_busy = || worker.clients.are_busy() || worker.operations_in_flight() > 0;
-    let wait_until_idle = async {
+    let is_drained = wait_until_idle(worker, started_at + STOP_TIMEOUT, is_busy).await;
+    if !is_drained {
+        tracing::warn!(worker = worker.index, "commands were still in progress when the node stopped");
+    }
+    worker.clients.close_all();
+    worker.step(|tick| tick.shell.outboxes.close_all(tick.node.clock.latest(), is_drained));
+}
+
+/// Waits until `is_busy` returns `false`. Returns whether that has happened before `deadline`.
+async fn wait_until_idle(worker: &Rc<Worker>, deadline: Instant, is_busy: impl Fn() -> bool) -> bool {
+    let wait = async {
         loop {
             // One more event-loop iteration sends the last replies.
             worker.step(|_| ());
@@ -162,12 +192,7 @@ async fn stop(worker: &Rc<Worker>) {
             tokio::time::sleep(TIMER_GRANULARITY).await;
         }
     };
-    let is_drained = tokio::time::timeout(STOP_TIMEOUT, wait_until_idle).await.is_ok();
-    if !is_drained {
-        tracing::warn!(worker = worker.index, "commands were still in progress when the node stopped");
-    }
-    worker.clients.close_all();
-    worker.step(|tick| tick.shell.outboxes.close_all(tick.node.clock.latest(), is_drained));
+    tokio::time::timeout_at(deadline, wait).await.is_ok()
 }
 
 impl Worker {

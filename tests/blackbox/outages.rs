@@ -1,5 +1,9 @@
 //! Node crashes and restarts: which requests are still served, and how a restarted node catches up.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
 const KEYS: usize = 60;
@@ -156,4 +160,43 @@ fn requests_do_not_wait_for_a_stopped_node() {
     cluster.nodes[1].restart();
     cluster.wait_until_ready();
     eventually_equals("a write at level ALL succeeds again", &Reply::ok(), || client.run("SET k w"));
+}
+
+/// Conflicting transactions are routed to the live node with the lowest ID. If that node announced its shutdown
+/// while it was still running them, its peers would ignore its priority claims, and the transactions would starve.
+#[test]
+fn contended_transactions_do_not_fail_while_the_node_that_runs_them_shuts_down() {
+    let mut cluster = Cluster::start_with(5, &["--quorum-mode", "strict"]);
+    let node_id =
+        |index: &usize| cluster.client(*index).run("GYRE STATUS").field("node").cloned().unwrap().text();
+    let lowest = (0..5).min_by_key(node_id).unwrap();
+    for _ in 0..8 {
+        let clients = Vec::from_iter(
+            (0..15).filter(|number| number % 5 != lowest).map(|number| (number, cluster.client(number % 5))),
+        );
+        let is_done = &AtomicBool::new(false);
+        thread::scope(|scope| {
+            for (number, mut client) in clients {
+                let transfer = |round: usize| {
+                    let (from, to) = ((number + round) % 4, (number + round + 1 + round % 3) % 4);
+                    ["MULTI".into(), format!("DECR k{from}"), format!("INCR k{to}"), "EXEC".into()]
+                };
+                let lines = Vec::from_iter((0..4).flat_map(transfer));
+                scope.spawn(move || {
+                    while !is_done.load(Ordering::Relaxed) {
+                        let replies = client.pipeline(&lines);
+                        assert!(!replies.iter().any(|reply| matches!(reply, Reply::Error(_))), "{replies:?}");
+                    }
+                });
+            }
+            thread::sleep(Duration::from_millis(400));
+            let status = cluster.nodes[lowest].terminate();
+            is_done.store(true, Ordering::Relaxed);
+            assert!(status.success());
+        });
+        cluster.nodes[lowest].restart();
+        cluster.wait_until_ready();
+        // A node that has just started declines the transactions of other nodes.
+        thread::sleep(Duration::from_secs(3));
+    }
 }
