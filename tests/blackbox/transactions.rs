@@ -300,6 +300,8 @@ fn watch_counts_the_same_commands_as_writes_as_redis_on_every_node() {
         ("XGROUP CREATE k g 0 MKSTREAM", "XADD k MAXLEN 0 * f v", true),
         ("DEL k", "LTRIM k 0 -1", false),
         ("DEL k", "SET k 1;FLUSHDB", true),
+        ("DEL k", "MULTI;SADD k a;FLUSHDB;FLUSHALL;EXEC", true),
+        ("DEL k", "MULTI;DEL k;FLUSHDB;EXEC", false),
         ("FLUSHDB", "HSET k f v;FLUSHALL;FLUSHDB", true),
         ("SET k 1;FLUSHDB", "SET other 1;FLUSHDB", false),
         ("SET k 1;DEL k", "FLUSHDB", false),

@@ -53,6 +53,8 @@ struct Entry {
     current: Record,
     /// The rows that the transaction has written.
     written_rows: Record,
+    /// The version of the rows that had created the key before a flush in the same transaction discarded them.
+    flushed_creation: Option<Version>,
     /// For a remote key, how many more bytes may be spent on running commands on a replica before the whole
     /// collection is fetched instead. If this is `Some`, `current` is only a summary.
     remote_budget_bytes: Option<usize>,
@@ -130,6 +132,7 @@ impl WriteSet {
             original,
             current,
             written_rows: Record::ABSENT,
+            flushed_creation: None,
             remote_budget_bytes: None,
         });
     }
@@ -207,7 +210,13 @@ impl WriteSet {
         self.flushes.push((databases, flush_version));
         for entry in self.entries.iter_mut().filter(|entry| databases.contains(entry.key.key().db)) {
             entry.replace_current(Record::ABSENT.apply_flush_version(flush_version));
-            self.written_bytes -= std::mem::take(&mut entry.written_rows).bytes();
+            let discarded_rows = std::mem::take(&mut entry.written_rows);
+            self.written_bytes -= discarded_rows.bytes();
+            if !discarded_rows.is_absent()
+                && entry.original.as_ref().is_some_and(|record| !record.is_live(UnixMillis(0)))
+            {
+                entry.flushed_creation = Some(discarded_rows.newest_version());
+            }
         }
     }
 
@@ -232,7 +241,13 @@ impl WriteSet {
     /// Removes all keys, and returns the input of the commit: one [`TransactionPart`] per key, with the
     /// digest of the record that was read and the rows to write.
     pub fn take_parts(&mut self) -> Vec<TransactionPart> {
-        let part = |entry: Entry| TransactionPart::new(entry.key, entry.read_digest, entry.written_rows);
+        let part = |entry: Entry| {
+            // A key that was created and flushed leaves a tombstone, by which `WATCH` detects the write.
+            let flushed_creation = entry.flushed_creation.filter(|_| entry.written_rows.is_absent());
+            let rows = flushed_creation
+                .map_or(entry.written_rows, |version| Record::from_register(version, None, None));
+            TransactionPart::new(entry.key, entry.read_digest, rows)
+        };
         self.positions = HashTable::new();
         std::mem::take(&mut self.entries).into_iter().map(part).collect()
     }

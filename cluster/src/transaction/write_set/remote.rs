@@ -166,7 +166,9 @@ impl WriteSet {
 
     /// Discards the buffered rows, so that a commit only validates the reads.
     pub fn discard_rows(&mut self) {
-        self.entries.iter_mut().for_each(|entry| entry.written_rows = Record::ABSENT);
+        self.entries
+            .iter_mut()
+            .for_each(|entry| (entry.written_rows, entry.flushed_creation) = (Record::ABSENT, None));
         self.written_bytes = 0;
     }
 
