@@ -21,7 +21,7 @@ def is_allowed(command, redis_reply, gyre_reply):
     name = command[0].upper()
     reply_types = {redis_reply[:1], gyre_reply[:1]}
     if b"HYLL" in redis_reply and b"HYLL" in gyre_reply:
-        # Redis uses a sparse encoding for small HyperLogLogs, and Gyre does not.
+        # The same HyperLogLog has several sparse encodings, and only Redis caches the count in it.
         return True
     if name == b"COMMAND" and b"no key arguments" in redis_reply and b"Invalid command" in gyre_reply:
         # `COMMAND GETKEYS` was asked about a command that Redis has and Gyre does not support.

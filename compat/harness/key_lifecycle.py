@@ -19,7 +19,7 @@ SET a 5|SET a 5 NX|SET a 7 KEEPTTL|INCR a|INCR a|INCR a|INCRBYFLOAT a 1
 SADD a x|HSET a x 1|HINCRBY a x 1|ZADD a 1 x|RPUSH a x|XADD a 1-* x 1|XGROUP CREATE a g 0 MKSTREAM
 """)
 # Each generated sequence uses either the string commands or the HyperLogLog commands below, but never both.
-# Gyre always stores a HyperLogLog in the dense encoding, so reading a HyperLogLog with a string command
+# Gyre does not encode a HyperLogLog exactly as Redis does, so reading a HyperLogLog with a string command
 # returns different bytes in Gyre than in Redis.
 MUTUALLY_EXCLUSIVE_GROUPS = [
     parse_templates("APPEND a 1|SETRANGE a 70000 x|SETBIT a 9 1|STRLEN a|GETDEL a|GETEX a PERSIST"),

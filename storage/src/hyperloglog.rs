@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Encoding 0 (dense) packs 6 bits per register, starting at the lowest bit of the first byte. Encoding 1
-//! (sparse) is run-length encoded. Gyre reads both encodings, and stores the sparse one while it is short.
-//! Clients always receive the dense one. Gyre never uses the cached count. A cached count whose highest bit is set is invalid.
+//! (sparse) is run-length encoded. Gyre reads both encodings, and writes the sparse one while it is short.
+//! It never uses the cached count. A cached count whose highest bit is set is invalid.
 //!
 //! In this file, "register" means one of the 16,384 counters of a HyperLogLog, not the cell that holds a
 //! key's string. A register's value is called its *rank*.
@@ -25,8 +25,7 @@ pub const INDEX_BITS: u32 = 14;
 const REGISTERS: usize = 1 << INDEX_BITS;
 /// The header before the registers, with the cached count marked invalid.
 const HEADER: &[u8; 16] = b"HYLL\0\0\0\0\0\0\0\0\0\0\0\x80";
-/// The length of the dense encoding.
-pub(crate) const DENSE_BYTES: usize = HEADER.len() + REGISTERS * 6 / 8;
+const DENSE_BYTES: usize = HEADER.len() + REGISTERS * 6 / 8;
 /// The position of the encoding's number in the header.
 const ENCODING_OFFSET: usize = 4;
 /// The sparse encoding is used up to this length, as with Redis's default `hll-sparse-max-bytes`.
@@ -144,7 +143,7 @@ impl HyperLogLog {
         for cell in cells {
             merged.merge(&cell);
         }
-        Some(merged.into_bytes())
+        Some(merged.into_compact_bytes())
     }
 }
 

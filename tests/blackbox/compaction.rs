@@ -68,13 +68,12 @@ fn the_space_of_a_flushed_database_returns_without_further_writes() {
 }
 
 #[test]
-fn a_small_hyperloglog_stays_small_when_it_is_read() {
+fn a_small_hyperloglog_stays_small_when_it_is_renamed() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
-    client.run("PFADD visitors a b c");
-    assert_eq!(
-        (client.run("PFCOUNT visitors"), client.run("STRLEN visitors")),
-        (Reply::Integer(3), Reply::Integer(12_304))
-    );
+    client.run("PFADD new a b c");
+    assert!(client.run("MEMORY USAGE new").integer() < 500);
+    client.run("RENAME new visitors");
+    assert_eq!(client.run("PFCOUNT visitors"), Reply::Integer(3));
     assert!(client.run("MEMORY USAGE visitors").integer() < 500);
 }
