@@ -49,6 +49,7 @@ mod logs;
 mod measure;
 mod metadata;
 mod purge;
+mod purge_passes;
 mod reclaim;
 mod salvage;
 mod shutdown;
@@ -78,6 +79,7 @@ pub struct Store {
     cache: RowCache,
     flush_versions: FlushVersions,
     gc_watermarks: GcWatermarks,
+    purge_passes: Mutex<purge_passes::PurgePasses>,
     fsync: FsyncPolicy,
     /// The error that made the store reject all writes, if there was one.
     poison_reason: OnceLock<String>,
@@ -183,6 +185,7 @@ impl Store {
             cache: RowCache::new(options.row_cache_bytes, version_bound),
             flush_versions,
             gc_watermarks,
+            purge_passes: Mutex::default(),
             fsync: options.fsync,
             poison_reason: OnceLock::new(),
             clock_ceiling: AtomicU64::new(clock_ceiling.0),

@@ -94,7 +94,10 @@ impl Store {
         let watermark = self.gc_watermarks.for_slot(slot).purgeable;
         let slot_range = PrefixRange::of_slot(slot);
         let from = from.map_or(slot_range.from, |from| from.max(slot_range.from));
-        if watermark == Hlc::ZERO || from >= slot_range.end {
+        if watermark == Hlc::ZERO
+            || from >= slot_range.end
+            || from == slot_range.from && !self.purge_passes.lock().begin(slot, watermark)
+        {
             return Ok(PurgeStep::default());
         }
         let visibility = self.visibility();
@@ -120,6 +123,7 @@ impl Store {
             scanned_key.keys_scanned < keys_max
         })?;
         self.purge_keys(&candidates, watermark, &mut step)?;
+        self.purge_passes.lock().record(slot, watermark, &step);
         Ok(step)
     }
 

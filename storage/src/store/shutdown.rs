@@ -1,5 +1,5 @@
-//! Saves the key counts and the key filter at a clean shutdown, so that the next process need not scan the store
-//! to [rebuild them](super::count).
+//! Saves the key counts, the key filter and the progress of tombstone GC at a clean shutdown, so that the next
+//! process need not scan the store.
 
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::Store;
 use crate::cache::SavedKeyFilter;
 use crate::error::StorageError;
+use crate::key::Slot;
 use crate::key_counts::SavedKeyCounts;
+use crate::version::Hlc;
 
 /// The state that is derived from all rows, and is kept only in memory while the store is open.
 #[derive(Serialize, Deserialize)]
@@ -16,6 +18,7 @@ struct DerivedState {
     key_counts: SavedKeyCounts,
     /// `None` if the filter is not worth keeping.
     key_filter: Option<SavedKeyFilter>,
+    purge_passes: Vec<(Slot, Hlc)>,
 }
 
 impl Store {
@@ -25,8 +28,11 @@ impl Store {
     pub fn shut_down(&self) -> Result<(), StorageError> {
         self.engine.shut_down(&|| {
             self.tree.await_commits(true);
-            let state =
-                DerivedState { key_counts: self.key_counts.save(), key_filter: self.cache.save_filter() };
+            let state = DerivedState {
+                key_counts: self.key_counts.save(),
+                key_filter: self.cache.save_filter(),
+                purge_passes: self.purge_passes.lock().save(),
+            };
             let is_trustworthy = self.poison_error().is_none() && !self.corruption_stats().needs_salvage;
             postcard::to_extend(&state, Vec::new()).ok().filter(|_| is_trustworthy)
         })
@@ -36,11 +42,12 @@ impl Store {
     /// the first write.
     pub(super) fn restore_derived_state(&self) {
         let saved_state = self.engine.take_saved_state();
-        let Some(DerivedState { key_counts, key_filter }) =
+        let Some(DerivedState { key_counts, key_filter, purge_passes }) =
             saved_state.and_then(|bytes| postcard::from_bytes(&bytes).ok())
         else {
             return;
         };
+        self.purge_passes.lock().restored.extend(purge_passes);
         // The scan that counts the keys also fills the filter. The counts may therefore be restored only together
         // with the filter, or if there are too many keys for a filter anyway.
         let has_filter = key_filter.is_some_and(|filter| self.cache.restore_filter(&filter));

@@ -4,7 +4,7 @@
 use std::fs;
 
 use crate::common::{Disk, commit, expiring, live_key_count, read, set};
-use gyre_storage::{Store, UnixMillis};
+use gyre_storage::{GcWatermark, Hlc, KeyRef, Store, UnixMillis};
 
 const KEY_COUNT: u64 = 1_000;
 const NOW: UnixMillis = UnixMillis(10);
@@ -83,4 +83,33 @@ fn a_filter_of_another_size_is_rebuilt_unless_it_is_too_small_for_the_keys() {
         assert_eq!(store.is_key_filter_complete(), has_filter);
         assert!((1..KEY_COUNT).all(|number| read(&store, &number.to_be_bytes()).is_live(NOW)));
     }
+}
+
+#[test]
+fn tombstone_gc_repeats_only_the_passes_that_were_incomplete_or_had_an_older_watermark() {
+    let (disk, slot) = (Disk::rocks(), KeyRef::new(0, b"tag").slot());
+    let raise = |store: &Store, hlc| {
+        store
+            .raise_gc_watermarks(&[(slot, GcWatermark { hidden: hlc, confirmed: hlc, purgeable: hlc })])
+            .unwrap();
+    };
+    let restart = |store: Store| {
+        store.shut_down().unwrap();
+        drop(store);
+        disk.open()
+    };
+    let scanned_count = |store: &Store| store.purge(slot, None, usize::MAX).unwrap().keys_scanned;
+    let store = disk.open();
+    commit(&store, &[set(b"{tag}a", 1, b"v"), set(b"{tag}b", 1, b"v"), set(b"{tag}c", 1, b"v")]);
+    raise(&store, Hlc(5));
+    assert!(store.purge(slot, None, 1).unwrap().next.is_some());
+    let store = restart(store);
+    assert_eq!(scanned_count(&store), 3);
+    let store = restart(restart(store));
+    assert_eq!(scanned_count(&store), 0);
+    let store = restart(store);
+    assert_eq!(scanned_count(&store), 0);
+    let store = restart(store);
+    raise(&store, Hlc(6));
+    assert_eq!(scanned_count(&store), 3);
 }
