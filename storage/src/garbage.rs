@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::encode::{decode_row_key, first_key_of_prefix};
+use crate::encode::{VERSION_BYTES, decode_row_key, first_key_of_prefix};
 use crate::engine::{Advance, Engine, Tier};
 use crate::error::StorageError;
 use crate::family::Family;
@@ -18,13 +18,18 @@ use crate::version::Version;
 /// An upper bound on what an entry takes in an SST file besides its key and value: its sequence number, its
 /// lengths, and its share of the index and the Bloom filter.
 const ENTRY_OVERHEAD_BYTES: usize = 16;
-/// A page ends once it has at least this many bytes and [`PAGE_ENTRIES_MIN`] entries.
-const PAGE_BYTES_MIN: u64 = 128 << 10;
+/// The usual size of a page.
+pub(crate) const PAGE_BYTES: u64 = 128 << 10;
+/// The size of a sample within a large key. Samples extend forward, so long ones would underrepresent the beginning
+/// of each key.
+const IN_KEY_PAGE_BYTES: u64 = 32 << 10;
 /// The engine reports sizes in whole blocks, and a block may hold a single large value. A page must therefore
 /// span several entries for its size on disk to be accurate.
 const PAGE_ENTRIES_MIN: usize = 8;
 /// The number of pages from which [`estimate`] extrapolates.
 const SAMPLE_COUNT: u64 = 8;
+/// The number of bytes that identify a cell within its key: the kinds of the cell and the element, and the ID.
+const CELL_BYTES_MAX: usize = 18;
 
 /// The uncompressed size of some rows.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,8 +54,8 @@ pub(crate) struct Page {
     /// row that supersedes an entry. But a register sorts after its key's elements, and the elements or parts of a
     /// large value fill many files, which need not be compacted together.
     pub(crate) entries_to_delete: Vec<Vec<u8>>,
-    /// The position prefix of the first row.
-    first_prefix: Option<u64>,
+    /// The row key of the first row, and the number of its leading bytes that all rows of its key share.
+    first_row: Option<(Vec<u8>, usize)>,
     /// The row key at which the next page starts; `None` at the end of the range.
     pub(crate) next: Option<Vec<u8>>,
 }
@@ -64,24 +69,25 @@ struct PendingElements {
 }
 
 impl Page {
-    /// Reads the page that starts at the row key `start`, and ends before `end` at the latest. `filter` must be
-    /// new, or have seen the pages that precede this one. May block.
+    /// Reads the page that starts at the row key `start`. It ends before `end`, or once it has `bytes_min` bytes and
+    /// [`PAGE_ENTRIES_MIN`] entries. `filter` must be new, or have seen the pages that precede this one. May block.
     pub(crate) fn read(
         engine: &dyn Engine,
         filter: &mut SupersededFilter,
         start: &[u8],
         end: &[u8],
+        bytes_min: u64,
     ) -> Result<Page, StorageError> {
         let (mut page, mut pending, mut entry_count) = (Page::default(), PendingElements::default(), 0);
         engine.walk_range(Family::Rows, start, Some(end), &mut |row_key, value| {
-            if page.bytes.live + page.bytes.obsolete >= PAGE_BYTES_MIN && entry_count >= PAGE_ENTRIES_MIN {
+            if page.bytes.live + page.bytes.obsolete >= bytes_min && entry_count >= PAGE_ENTRIES_MIN {
                 page.next = Some(row_key.to_vec());
                 return Ok(Advance::Stop);
             }
             entry_count += 1;
             let row = decode_row_key(row_key)?;
             let bytes = (row_key.len() + value.len() + ENTRY_OVERHEAD_BYTES) as u64;
-            page.first_prefix.get_or_insert(row.prefix.into());
+            page.first_row.get_or_insert_with(|| (row_key.to_vec(), row.key_prefix_len));
             let key_prefix = row_key.get(..row.key_prefix_len).unwrap_or_default();
             if key_prefix != pending.key_prefix {
                 pending.rows.clear();
@@ -107,6 +113,14 @@ impl Page {
             page.supersede(&mut pending, register_version);
         }
         Ok(page)
+    }
+
+    /// If the page holds only the beginning of one key, the bytes with which that key's row keys begin.
+    fn large_key(&self) -> Option<&[u8]> {
+        let (row_key, key_prefix_len) = self.first_row.as_ref()?;
+        row_key
+            .get(..*key_prefix_len)
+            .filter(|key_prefix| self.next.as_ref().is_some_and(|next| next.starts_with(key_prefix)))
     }
 
     fn supersede(&mut self, pending: &mut PendingElements, register_version: Version) {
@@ -162,18 +176,46 @@ pub(crate) fn estimate(
 ) -> Result<u64, StorageError> {
     let stride_bytes = disk_bytes(engine, range) / SAMPLE_COUNT;
     let Some(first_offset) = seed.checked_rem(stride_bytes) else { return Ok(0) };
-    let (end, mut garbage_bytes) = (first_key_of_prefix(range.end), 0);
+    let mut garbage_bytes = 0;
     for sample in 0..SAMPLE_COUNT {
-        let prefix = prefix_at(engine, range, first_offset + sample * stride_bytes);
+        let offset = first_offset + sample * stride_bytes;
+        let [mut start, mut end] = [prefix_at(engine, range, offset), range.end].map(first_key_of_prefix);
         let filter = &mut SupersededFilter::new(Arc::clone(flush_versions));
-        let page = Page::read(engine, filter, &first_key_of_prefix(prefix), &end)?;
-        // The engine attributes a block to a key just after the block's last one. If `prefix` has no rows, the
-        // block that is attributed to it therefore precedes the page.
-        let start = first_key_of_prefix(prefix + u64::from(page.first_prefix != Some(prefix)));
+        let mut page = Page::read(engine, filter, &start, &end, PAGE_BYTES)?;
+        if let Some(key_prefix) = page.large_key().filter(|key_prefix| key_prefix.starts_with(&start)) {
+            // Garbage is often concentrated at one end of a key. The filter has now seen the key's watermarks.
+            let key_offset = engine.disk_bytes(&first_key_of_prefix(range.from), key_prefix);
+            (start, end) =
+                (cell_at(engine, key_prefix, offset.saturating_sub(key_offset)), end_of(key_prefix));
+            page = Page::read(engine, filter, &start, &end, IN_KEY_PAGE_BYTES)?;
+        }
+        // The engine attributes a block to a key just after the block's last one. If no row begins with `start`,
+        // the block that is attributed to `start` therefore precedes the page.
+        if !page.first_row.as_ref().is_some_and(|(row_key, _)| row_key.starts_with(&start)) {
+            start = end_of(&start);
+        }
         let page_disk_bytes = engine.disk_bytes(&start, page.next.as_ref().unwrap_or(&end));
         garbage_bytes += scale(stride_bytes, page.bytes.garbage_in(page_disk_bytes), page_disk_bytes);
     }
     Ok(garbage_bytes)
+}
+
+/// The leading bytes of the row keys that lie within about a page of byte number `offset` of a key on disk.
+fn cell_at(engine: &dyn Engine, key_prefix: &[u8], offset: u64) -> Vec<u8> {
+    let (mut start, byte_values) = (key_prefix.to_vec(), Vec::from_iter(0..u8::MAX));
+    while start.len() < key_prefix.len() + CELL_BYTES_MAX
+        && engine.disk_bytes(&start, &end_of(&start)) > IN_KEY_PAGE_BYTES / 2
+    {
+        let ends_before =
+            |byte: &u8| engine.disk_bytes(key_prefix, &end_of(&[&start[..], &[*byte]].concat())) <= offset;
+        start.push(byte_values.get(byte_values.partition_point(ends_before)).copied().unwrap_or(u8::MAX));
+    }
+    start
+}
+
+/// A key that sorts just after the row keys that begin with `start`.
+fn end_of(start: &[u8]) -> Vec<u8> {
+    [start, &[u8::MAX; CELL_BYTES_MAX + VERSION_BYTES + 1]].concat()
 }
 
 /// `value * numerator / denominator`, for a fraction of at most 1; 0 if `denominator` is 0.

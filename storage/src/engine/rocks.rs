@@ -151,9 +151,13 @@ impl RocksEngine {
     }
 
     fn close(&self, locked_db: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) {
-        self.memory_iterators.close();
-        self.disk_iterators.close();
+        self.drop_pooled_iterators();
         **locked_db = None;
+    }
+
+    fn drop_pooled_iterators(&self) {
+        self.memory_iterators.clear();
+        self.disk_iterators.clear();
     }
 
     /// Reopens the closed database, read-only if it cannot be opened for writing. Compactions are disabled
@@ -472,6 +476,8 @@ impl Engine for RocksEngine {
             db.compact_range_opt(Some(start), Some(end), &options);
             Ok(())
         })?;
+        // Pooled iterators would keep the replaced files on disk.
+        self.drop_pooled_iterators();
         if background_error_count() == errors_before {
             return Ok(());
         }

@@ -62,7 +62,7 @@ impl Store {
             if should_stop.load(Ordering::Acquire) {
                 return Ok(false);
             }
-            let page = Page::read(engine, &mut filter, &start, &end)?;
+            let page = Page::read(engine, &mut filter, &start, &end, garbage::PAGE_BYTES)?;
             // These deletions need neither a lock nor the GC watermark: they change no record, because the rows
             // that supersede the entries stay, and precede the deletions in the write-ahead log.
             let mut batch = Batch::default();

@@ -153,3 +153,35 @@ fn ranges_cover_the_ring_and_garbage_is_found_only_in_its_own_range() {
     assert_eq!(Vec::from_iter(ranges.iter().map(has_garbage)), [false, true, false, false, false]);
     assert!(!store.reclaim(ranges[1], 0, &AtomicBool::new(true)).unwrap(), "a stop ends the scan");
 }
+
+#[test]
+fn garbage_is_found_at_either_end_of_a_large_collection() {
+    for key_count in [1, 8] {
+        let field_count = KEY_COUNT / key_count;
+        for removed in [0..field_count * 3 / 4, field_count / 4..field_count] {
+            let disk = Disk::rocks();
+            let store = disk.open();
+            (0..key_count).for_each(|number| write_fields(&store, &key(number), 1, 0..field_count));
+            store.compact().unwrap();
+            let mut patch = Patch::default();
+            removed
+                .for_each(|number| patch.delete(ElementId { kind: ElementKind::Hash, raw: number as u128 }));
+            let patch = patch.into_bytes();
+            (0..key_count).for_each(|number| {
+                commit(&store, &[Row { cell: Cell::Patch, ..set(&key(number), 2, &patch) }]);
+            });
+            assert_reclaims(&store, 75);
+        }
+    }
+}
+
+#[test]
+fn a_large_live_collection_is_not_mistaken_for_garbage() {
+    let disk = Disk::rocks();
+    let store = disk.open();
+    for file in 0..6 {
+        write_fields(&store, b"hash", 1, (file..KEY_COUNT).step_by(6));
+        store.flush_memtables().unwrap();
+    }
+    assert!(garbage_percent(&store) < 15, "{}%", garbage_percent(&store));
+}

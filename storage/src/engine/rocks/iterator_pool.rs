@@ -88,8 +88,8 @@ impl IteratorPool {
         result
     }
 
-    /// Drops all iterators. No read may be in progress.
-    pub(super) fn close(&self) {
+    /// Drops all iterators, and waits for those that are in use.
+    pub(super) fn clear(&self) {
         for entry in &self.entries {
             entry.lock().pooled_iterator = None;
         }
