@@ -1,6 +1,7 @@
 //! Detects whether a key has changed between `WATCH` and `EXEC`.
 
-use gyre_storage::{ElementKind, Hlc, Record, UnixMillis, Version};
+use gyre_commands::rmw::has_expired_elements;
+use gyre_storage::{ElementKind, HiddenRowQuery, Hlc, Record, UnixMillis, Version};
 
 /// The assumed upper bound on the clock skew between nodes.
 const CLOCK_SKEW_MAX_MS: u64 = 2_000;
@@ -14,7 +15,28 @@ pub struct WatchedKey {
     /// If the key is a collection, an element with a later timestamp than this counts as a change, even if
     /// the digest is the same. The digest stays the same if an element is added and then removed again.
     pub(crate) change_threshold: Hlc,
-    pub(crate) existed: bool,
+    pub(crate) existence: Existence,
+}
+
+/// Whether a key existed at the time of `WATCH`. The discriminant is its code in peer messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Existence {
+    Absent = 0,
+    Live = 1,
+    /// The key had expired, but the tombstone that removes its elements was yet to be written.
+    Expired = 2,
+}
+
+impl Existence {
+    pub(crate) const ALL: [Existence; 3] = [Existence::Absent, Existence::Live, Existence::Expired];
+
+    fn of(record: &Record, now: UnixMillis) -> Existence {
+        match record.is_live(now) {
+            true => Existence::Live,
+            false if has_expired_elements(record, now) => Existence::Expired,
+            false => Existence::Absent,
+        }
+    }
 }
 
 impl WatchedKey {
@@ -31,29 +53,41 @@ impl WatchedKey {
             key: key.to_vec(),
             digest: record.digest_without_groups(),
             change_threshold,
-            existed: record.is_live(now),
+            existence: Existence::of(record, now),
         }
     }
 
     /// A placeholder for a key that `WATCH` has failed to read. It matches no record, so `EXEC` aborts.
     pub fn unreadable() -> WatchedKey {
-        WatchedKey { existed: true, ..WatchedKey::new(0, b"", &Record::ABSENT, UnixMillis(0)) }
+        WatchedKey { existence: Existence::Live, ..WatchedKey::new(0, b"", &Record::ABSENT, UnixMillis(0)) }
     }
 
-    /// A flush hides the rows of a key that was created after `WATCH`, so that the key appears unchanged. If that
-    /// may have happened by `flush_version`, returns the timestamp after which a hidden row counts as a change.
-    pub fn hidden_write_threshold(&self, flush_version: Version) -> Option<Hlc> {
-        (!self.existed && flush_version.hlc > self.change_threshold).then_some(self.change_threshold)
+    /// A key that was created after `WATCH` can appear [unchanged](WatchedKey::is_unchanged) again: after a flush,
+    /// or after a deletion that looks like the removal of the expired key. If that may have happened, returns the
+    /// query that finds the write on the replicas. `flush_version` is that of the key's database.
+    pub fn hidden_row_query(&self, flush_version: Version) -> Option<HiddenRowQuery> {
+        let query = |ignores_deletions| HiddenRowQuery { after: self.change_threshold, ignores_deletions };
+        match self.existence {
+            Existence::Live => None,
+            Existence::Absent => (flush_version.hlc > self.change_threshold).then(|| query(false)),
+            Existence::Expired => Some(query(true)),
+        }
     }
 
     /// Whether the key has neither changed nor expired, given the latest flush version of its database.
     pub(crate) fn is_unchanged(&self, record: &Record, now: UnixMillis, flush_version: Version) -> bool {
-        if record.is_live(now) != self.existed {
+        let existed = self.existence == Existence::Live;
+        if record.is_live(now) != existed {
             return false;
         }
+        if self.existence == Existence::Expired
+            && record.elements().is_none()
+            && !record.is_live(UnixMillis(0))
+        {
+            return true;
+        }
         // A key that did not exist is not changed by a flush, or by the purge of its tombstone.
-        let is_still_absent =
-            !self.existed && (record.is_absent() || record.newest_version() == flush_version);
+        let is_still_absent = !existed && (record.is_absent() || record.newest_version() == flush_version);
         // Streams are exempt, because their newest row may belong to a consumer group. The digest is enough
         // for them: every `XADD` rewrites the header, which changes the digest even if the entry is removed
         // again.

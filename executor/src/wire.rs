@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 
 use crate::forwarding::ForwardedBy;
 use crate::request::{Batching, ClientOptions, Request, Transaction};
-use crate::watch::WatchedKey;
+use crate::watch::{Existence, WatchedKey};
 
 /// The first byte of an encoded request. No RESP request starts with it.
 const REQUEST_MARKER: u8 = 0;
@@ -46,8 +46,8 @@ pub fn encode_request(request: &Request) -> Vec<u8> {
 fn put_transaction(out: &mut Vec<u8>, transaction: &Transaction) {
     out.push(transaction.is_exec.into());
     varint::put(out, transaction.watched.len() as u64);
-    for WatchedKey { db, key, digest, change_threshold, existed } in &transaction.watched {
-        out.extend([*db, u8::from(*existed)]);
+    for WatchedKey { db, key, digest, change_threshold, existence } in &transaction.watched {
+        out.extend([*db, *existence as u8]);
         put_numbers(out, [*digest, change_threshold.0]);
         put_length_prefixed(out, key);
     }
@@ -101,7 +101,7 @@ fn read_transaction(reader: &mut Reader<'_>) -> Result<Transaction, Malformed> {
     for _ in 0..reader.varint()? {
         transaction.watched.push(WatchedKey {
             db: reader.u8()?,
-            existed: reader.bool()?,
+            existence: *Existence::ALL.get(usize::from(reader.u8()?)).ok_or(Malformed)?,
             digest: reader.u64()?,
             change_threshold: Hlc(reader.u64()?),
             key: reader.length_prefixed()?.to_vec(),

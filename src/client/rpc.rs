@@ -22,7 +22,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::LedgerId;
 use gyre_cluster::topology::Topology;
 use gyre_protocol::{Resp, Writer};
-use gyre_storage::{Hlc, KeyRef};
+use gyre_storage::{HiddenRowQuery, Hlc, KeyRef};
 
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::shared::queued_subscriptions::DELAY_MAX;
@@ -66,9 +66,9 @@ pub const IS_AWAITED: &[u8] = b"is-awaited";
 pub const NOTIFY_IF_EXPIRED: &[u8] = b"notify-if-expired";
 /// The name of the RPC that returns once the subscriptions that have reached a node are effective on all nodes.
 pub const WAIT_FOR_SUBSCRIPTIONS: &[u8] = b"wait-for-subscriptions";
-/// The name of the RPC that runs [`gyre_storage::Store::has_row_after`]. The arguments are the key, its database
-/// and the timestamp. An empty reply means no.
-pub const HAS_ROW_AFTER: &[u8] = b"has-row-after";
+/// The name of the RPC that runs [`gyre_storage::Store::has_hidden_row`]. The arguments are the key, its database
+/// and the two fields of the query. An empty reply means no.
+pub const HAS_HIDDEN_ROW: &[u8] = b"has-hidden-row";
 
 /// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from
 /// the queue.
@@ -216,23 +216,28 @@ pub async fn wait_for_subscriptions(worker: &Rc<Worker>, nodes: BTreeSet<NodeId>
     let _ = tokio::time::timeout(DELAY_MAX, join_all(calls)).await;
 }
 
-/// Whether a reachable replica of `key` stores a row with a timestamp after `threshold`, even one that a flush
-/// hides.
-pub async fn has_row_after(worker: &Rc<Worker>, key: KeyRef<'_>, threshold: Hlc) -> bool {
+/// Whether a reachable replica of `key` stores a row that matches `query`.
+pub async fn has_hidden_row(worker: &Rc<Worker>, key: KeyRef<'_>, query: HiddenRowQuery) -> bool {
     let ask = async |replica: &NodeId| {
         if *replica == worker.node().id {
-            return has_local_row_after(worker.node(), key.db, key.key.to_vec(), threshold).await;
+            return has_local_hidden_row(worker.node(), key.db, key.key.to_vec(), query).await;
         }
-        let reply = call(worker, *replica, &[HAS_ROW_AFTER, key.key], [key.db.into(), threshold.0]).await;
+        let reply = call(
+            worker,
+            *replica,
+            &[HAS_HIDDEN_ROW, key.key],
+            [key.db.into(), query.after.0, query.ignores_deletions.into()],
+        )
+        .await;
         reply.is_some_and(|reply| !reply.is_empty())
     };
     join_all(worker.node().ring().replicas(key.slot()).iter().map(ask)).await.contains(&true)
 }
 
-/// Like [`has_row_after`], for this node's store only. A store that cannot be read counts as having no such row.
-pub async fn has_local_row_after(node: &Node, db: u8, key: Vec<u8>, threshold: Hlc) -> bool {
+/// Like [`has_hidden_row`], for this node's store only. A store that cannot be read counts as having no such row.
+pub async fn has_local_hidden_row(node: &Node, db: u8, key: Vec<u8>, query: HiddenRowQuery) -> bool {
     let store = Arc::clone(&node.store);
-    blocking(move || store.has_row_after(KeyRef::new(db, &key), threshold).unwrap_or(false)).await
+    blocking(move || store.has_hidden_row(KeyRef::new(db, &key), query).unwrap_or(false)).await
 }
 
 /// Asks the worker that keeps `ledger` to refresh `receipts`. Returns `None` if that worker does not reply.

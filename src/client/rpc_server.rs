@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use gyre_cluster::node::NodeId;
 use gyre_protocol::{Args, Limits, OwnedArgs, Parsed, Parser, parse_i64};
-use gyre_storage::{ElementKind, Hlc, KeyRef};
+use gyre_storage::{ElementKind, HiddenRowQuery, Hlc, KeyRef};
 use tokio::sync::oneshot;
 
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl_refresh::refresh;
 use crate::client::rpc::{
-    CANCEL_WAIT, GET_TOPOLOGY, GET_USERS, HAS_COPY_PREFIX, HAS_ROW_AFTER, IS_AWAITED, MERGE_TOPOLOGY,
+    CANCEL_WAIT, GET_TOPOLOGY, GET_USERS, HAS_COPY_PREFIX, HAS_HIDDEN_ROW, IS_AWAITED, MERGE_TOPOLOGY,
     NOTIFY_IF_EXPIRED, REFRESH_RECEIPTS, REFRESH_USERS, WAIT_FOR_SUBSCRIPTIONS, WAIT_IN_QUEUE,
-    has_local_row_after, wait_locally,
+    has_local_hidden_row, wait_locally,
 };
 use crate::client::scripts::ScriptRequest;
 use crate::client::state::Connections;
@@ -82,8 +82,9 @@ async fn serve(worker: &Rc<Worker>, connections: &Rc<Connections>, args: Args<'_
             Box::pin(shared.queued_subscriptions.wait_for_unread_input(node, node.now().mono)).await;
             shared.queued_subscriptions.wait_for_confirmations(node).await;
         }
-        HAS_ROW_AFTER => {
-            let has_row = has_local_row_after(node, byte(2)?, args.arg(1).to_vec(), Hlc(number(3)?));
+        HAS_HIDDEN_ROW => {
+            let query = HiddenRowQuery { after: Hlc(number(3)?), ignores_deletions: byte(4)? != 0 };
+            let has_row = has_local_hidden_row(node, byte(2)?, args.arg(1).to_vec(), query);
             reply.extend(has_row.await.then_some(1));
         }
         monitoring::MONITORING_RPC => {

@@ -91,8 +91,8 @@ async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Tran
         return Reply::NullArray;
     }
     for key in &transaction.watched {
-        if let Some(threshold) = key.hidden_write_threshold(cx.store().flush_version(key.db))
-            && Box::pin(rpc::has_row_after(cx.worker(), KeyRef::new(key.db, &key.key), threshold)).await
+        if let Some(query) = key.hidden_row_query(cx.store().flush_version(key.db))
+            && Box::pin(rpc::has_hidden_row(cx.worker(), KeyRef::new(key.db, &key.key), query)).await
         {
             return Reply::NullArray;
         }

@@ -65,7 +65,7 @@ pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRange, SlotSet};
 pub use stats::{CorruptionStats, EngineStats, StoreStats};
 pub use store::{
-    Checkpoint, CompactionRange, ElementsPage, EvictionSample, FORMAT, MeasureRequest, MeasuredPage,
-    PREFETCH_KEYS_MAX, PurgeStep, Store, SweepPass, SweepStep,
+    Checkpoint, CompactionRange, ElementsPage, EvictionSample, FORMAT, HiddenRowQuery, MeasureRequest,
+    MeasuredPage, PREFETCH_KEYS_MAX, PurgeStep, Store, SweepPass, SweepStep,
 };
 pub use version::{Hlc, UnixMillis, Version};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::thread;
+use std::time::Duration;
 
 use crate::support::{Client, Cluster, Reply, eventually};
 
@@ -327,6 +328,33 @@ fn watch_counts_the_same_commands_as_writes_as_redis_on_every_node() {
             write(change);
             assert_eq!(watcher.run("MULTI"), Reply::ok());
             assert_eq!(watcher.run("EXEC") != Reply::Array(Vec::new()), aborts, "{setup}, then {change}");
+        }
+    }
+}
+
+#[test]
+fn watch_of_an_expired_key_ignores_its_removal_but_not_a_new_value() {
+    let cluster = Cluster::start(4);
+    let mut writer = cluster.client(0);
+    assert_eq!(writer.run("CONSISTENCY ALL"), Reply::ok());
+    for mut watcher in cluster.clients() {
+        for setup in ["RPUSH k a", "SET k 1"] {
+            for (change, aborts) in [
+                ("LPOP k", false),
+                ("MULTI;HDEL k f;EXEC", false),
+                ("LPOP k;FLUSHDB", false),
+                ("SET k 1;DEL k", true),
+                ("LPOP k;INCR k;DEL k", true),
+                ("RPUSH k a;LPOP k", true),
+                ("SET k 1;FLUSHDB", true),
+            ] {
+                ["DEL k", setup, "PEXPIRE k 20"].into_iter().for_each(|line| drop(writer.run(line)));
+                thread::sleep(Duration::from_millis(30));
+                assert_eq!(watcher.run("WATCH k"), Reply::ok());
+                change.split(';').for_each(|line| drop(writer.run(line)));
+                assert_eq!(watcher.run("MULTI"), Reply::ok());
+                assert_eq!(watcher.run("EXEC") != Reply::Array(Vec::new()), aborts, "{setup}, then {change}");
+            }
         }
     }
 }

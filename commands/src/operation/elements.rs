@@ -52,15 +52,20 @@ pub(crate) fn row_from_key_view(record: &Record, key_view: KeyView, now: UnixMil
     }
     let mut patch = key_view.into_patch();
     if patch.is_empty() {
-        // Nothing has expired at time 0, so `is_live` at that time tells whether the key had a value.
-        let had_value = |elements: &Elements| elements.has_string() || record.is_live(UnixMillis(0));
-        let has_expired_elements = record.elements().is_some_and(had_value) && !record.is_live(now);
-        return has_expired_elements.then(NewRow::tombstone);
+        return has_expired_elements(record, now).then(NewRow::tombstone);
     }
     if record.has_implicitly_deleted_rows(now) {
         clear_expired(&mut patch, record);
     }
     Some(row_from_patch(patch))
+}
+
+/// Whether the key has expired at `now` but still has elements. The expiry sweeper or the next command on the
+/// collection then writes a tombstone.
+pub fn has_expired_elements(record: &Record, now: UnixMillis) -> bool {
+    // Nothing has expired at time 0, so `is_live` at that time tells whether the key had a value.
+    let had_value = |elements: &Elements| elements.has_string() || record.is_live(UnixMillis(0));
+    record.elements().is_some_and(had_value) && !record.is_live(now)
 }
 
 /// Extends `patch` to delete the old contents of `record` and to clear the record's expiry. This is needed if

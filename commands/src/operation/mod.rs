@@ -47,7 +47,7 @@ use edit::StringEditor;
 use crate::error::CommandResult;
 
 pub use crate::error::RmwError;
-pub use elements::{key_view, put_command};
+pub use elements::{has_expired_elements, key_view, put_command};
 pub use siblings::{
     ACTORS_REBASE_THRESHOLD, SIBLING_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_TOTAL_BYTES_MAX,
     SIBLINGS_WARN_THRESHOLD,

@@ -10,8 +10,7 @@ use parking_lot::MutexGuard;
 use super::Store;
 use crate::cache::Lookup;
 use crate::elements::{BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_OVERHEAD_BYTES, ElementId};
-use crate::encode::{decode_row_key, put_key};
-use crate::engine::{Advance, Tier};
+use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::read::IncludeStrings;
@@ -19,7 +18,7 @@ use crate::read::large::{ElementAction, LargeKeyReader};
 use crate::record::Record;
 use crate::scan::{self, Detail, ScanSpec};
 use crate::tree::PrefixRange;
-use crate::version::{Hlc, Version};
+use crate::version::Version;
 
 /// Maximum number of keys that are remembered as large collections.
 const LARGE_KEYS_MAX: usize = 10_000;
@@ -33,18 +32,6 @@ pub struct ElementsPage {
 }
 
 impl Store {
-    /// Whether the engine holds a row of `key` with a timestamp after `threshold`. Unlike other reads, this one
-    /// also sees the rows that a flush has deleted, until a compaction drops them. May block on disk I/O.
-    pub fn has_row_after(&self, key: KeyRef<'_>, threshold: Hlc) -> Result<bool, StorageError> {
-        let (mut key_prefix, mut is_found) = (Vec::new(), false);
-        put_key(&mut key_prefix, key);
-        self.engine.walk_key(&key_prefix, Tier::DiskUncached, &mut |row_key, _| {
-            is_found = decode_row_key(row_key)?.version.hlc > threshold;
-            Ok(if is_found { Advance::Stop } else { Advance::NextCell })
-        })?;
-        Ok(is_found)
-    }
-
     /// Loads the collection `key` into the row cache, if it fits and no other load is in progress. May take
     /// seconds.
     pub fn warm_cache(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
