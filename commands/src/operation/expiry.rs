@@ -1,5 +1,6 @@
 //! The commands that change a string's expiry: EXPIRE, PERSIST and GETEX.
 
+use gyre_storage::hyperloglog::HyperLogLog;
 use gyre_storage::{Patch, UnixMillis, parse_integer};
 
 use super::{ExpireCondition, ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, row_from_patch};
@@ -27,12 +28,12 @@ pub(super) fn expire(
 /// A new register row would supersede the counter cells of an integer. If it reached only one replica at
 /// first, it would later undo the increments that the other replicas have acknowledged in the meantime.
 ///
-/// A HyperLogLog in the dense encoding, which Gyre's PFADD produces, is longer than that limit, so its value
-/// is not written again either. This matters because writing the value again would discard the items that
+/// A HyperLogLog is not written again either, however short it is, because that would discard the items that
 /// other nodes are concurrently adding with PFADD.
 fn row_with_expiry(live_value: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
-    let can_omit_value =
-        live_value.value.len() > EXPIRY_REWRITE_BYTES_MAX || parse_integer(&live_value.value).is_some();
+    let can_omit_value = live_value.value.len() > EXPIRY_REWRITE_BYTES_MAX
+        || parse_integer(&live_value.value).is_some()
+        || HyperLogLog::parse(&live_value.value).is_ok();
     match at {
         Some(at) if at <= now => NewRow::tombstone(),
         _ if can_omit_value && !live_value.has_siblings => expiry_row(at),
