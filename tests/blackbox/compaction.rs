@@ -74,6 +74,7 @@ fn a_small_hyperloglog_stays_small_when_it_is_renamed() {
     client.run("PFADD new a b c");
     assert!(client.run("MEMORY USAGE new").integer() < 500);
     client.run("RENAME new visitors");
+    assert_eq!(client.run("OBJECT ENCODING visitors").text(), "raw");
     assert_eq!(client.run("PFCOUNT visitors"), Reply::Integer(3));
     assert!(client.run("MEMORY USAGE visitors").integer() < 500);
 }

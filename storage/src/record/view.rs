@@ -222,7 +222,9 @@ impl Record {
     /// The Redis encoding (`OBJECT ENCODING`) of the value that [`Record::view`] returns, if it cannot be
     /// inferred from the value.
     pub fn encoding(&self, now: UnixMillis) -> Option<StringEncoding> {
-        let encoding = self.register()?.encoding?;
+        // `PFADD` modifies a string in place.
+        let has_sketch = self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
+        let encoding = if has_sketch { StringEncoding::Raw } else { self.register()?.encoding? };
         let is_visible = !self.has_sibling_cells() && matches!(self.view(now), Some(ValueView::Bytes(_)));
         is_visible.then_some(encoding)
     }
