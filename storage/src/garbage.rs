@@ -4,6 +4,7 @@
 //! consists of entries that were overwritten or deleted in the engine, for example by the expiry sweeper. It
 //! shows only in that a range takes more disk space than its rows would take uncompressed.
 
+use std::ops::AddAssign;
 use std::sync::Arc;
 
 use crate::encode::{VERSION_BYTES, decode_row_key, first_key_of_prefix};
@@ -18,24 +19,36 @@ use crate::version::Version;
 /// An upper bound on what an entry takes in an SST file besides its key and value: its sequence number, its
 /// lengths, and its share of the index and the Bloom filter.
 const ENTRY_OVERHEAD_BYTES: usize = 16;
-/// The usual size of a page.
-pub(crate) const PAGE_BYTES: u64 = 128 << 10;
+/// The usual size of a page. The engine reports sizes in whole blocks, and a block may hold a single large value. A
+/// page must therefore span several entries for its size on disk to be accurate.
+pub(crate) const PAGE: PageSize = PageSize { bytes: 128 << 10, entries: 8 };
 /// The size of a sample within a large key. Samples extend forward, so long ones would underrepresent the beginning
 /// of each key.
-const IN_KEY_PAGE_BYTES: u64 = 32 << 10;
-/// The engine reports sizes in whole blocks, and a block may hold a single large value. A page must therefore
-/// span several entries for its size on disk to be accurate.
-const PAGE_ENTRIES_MIN: usize = 8;
+const IN_KEY_PAGE: PageSize = PageSize { bytes: 32 << 10, ..PAGE };
 /// The number of pages from which [`estimate`] extrapolates.
 const SAMPLE_COUNT: u64 = 8;
 /// The number of bytes that identify a cell within its key: the kinds of the cell and the element, and the ID.
 const CELL_BYTES_MAX: usize = 18;
+
+/// A page is full once it has reached both of these sizes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageSize {
+    bytes: u64,
+    entries: usize,
+}
 
 /// The uncompressed size of some rows.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RowBytes {
     pub(crate) live: u64,
     pub(crate) obsolete: u64,
+}
+
+impl AddAssign for RowBytes {
+    fn add_assign(&mut self, other: RowBytes) {
+        self.live += other.live;
+        self.obsolete += other.obsolete;
+    }
 }
 
 impl RowBytes {
@@ -50,6 +63,7 @@ impl RowBytes {
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     pub(crate) bytes: RowBytes,
+    entry_count: usize,
     /// The keys of the obsolete entries that a compaction might not drop. The compaction filter must have seen the
     /// row that supersedes an entry. But a register sorts after its key's elements, and the elements or parts of a
     /// large value fill many files, which need not be compacted together.
@@ -69,22 +83,22 @@ struct PendingElements {
 }
 
 impl Page {
-    /// Reads the page that starts at the row key `start`. It ends before `end`, or once it has `bytes_min` bytes and
-    /// [`PAGE_ENTRIES_MIN`] entries. `filter` must be new, or have seen the pages that precede this one. May block.
+    /// Reads the page that starts at the row key `start`. It ends before `end`, or once it has reached `size`.
+    /// `filter` must be new, or have seen the pages that precede this one. May block.
     pub(crate) fn read(
         engine: &dyn Engine,
         filter: &mut SupersededFilter,
         start: &[u8],
         end: &[u8],
-        bytes_min: u64,
+        size: PageSize,
     ) -> Result<Page, StorageError> {
-        let (mut page, mut pending, mut entry_count) = (Page::default(), PendingElements::default(), 0);
+        let (mut page, mut pending) = (Page::default(), PendingElements::default());
         engine.walk_range(Family::Rows, start, Some(end), &mut |row_key, value| {
-            if page.bytes.live + page.bytes.obsolete >= bytes_min && entry_count >= PAGE_ENTRIES_MIN {
+            if let PageSize { bytes: 0, entries: 0 } = page.shortfall(size) {
                 page.next = Some(row_key.to_vec());
                 return Ok(Advance::Stop);
             }
-            entry_count += 1;
+            page.entry_count += 1;
             let row = decode_row_key(row_key)?;
             let bytes = (row_key.len() + value.len() + ENTRY_OVERHEAD_BYTES) as u64;
             page.first_row.get_or_insert_with(|| (row_key.to_vec(), row.key_prefix_len));
@@ -113,6 +127,26 @@ impl Page {
             page.supersede(&mut pending, register_version);
         }
         Ok(page)
+    }
+
+    /// What the page lacks to reach `size`.
+    fn shortfall(&self, size: PageSize) -> PageSize {
+        PageSize {
+            bytes: size.bytes.saturating_sub(self.bytes.live + self.bytes.obsolete),
+            entries: size.entries.saturating_sub(self.entry_count),
+        }
+    }
+
+    /// The space that the page takes in SST files, given the bounds with which it was read.
+    fn disk_bytes(&self, engine: &dyn Engine, start: &[u8], end: &[u8]) -> u64 {
+        let end = self.next.as_deref().unwrap_or(end);
+        // The engine attributes a block to a key just after the block's last one. If no row begins with `start`,
+        // the block that is attributed to `start` therefore precedes the page.
+        if self.first_row.as_ref().is_some_and(|(row_key, _)| row_key.starts_with(start)) {
+            engine.disk_bytes(start, end)
+        } else {
+            engine.disk_bytes(&end_of(start), end)
+        }
     }
 
     /// If the page holds only the beginning of one key, the bytes with which that key's row keys begin.
@@ -166,8 +200,8 @@ pub(crate) fn prefix_at(engine: &dyn Engine, range: PrefixRange, offset: u64) ->
     low
 }
 
-/// Estimates the garbage in `range`, in bytes, by systematic sampling: it reads [`SAMPLE_COUNT`] pages that are
-/// evenly spaced on disk, starting at an offset that `seed` selects. May block.
+/// Estimates the garbage in `range`, in bytes, by circular systematic sampling: it reads [`SAMPLE_COUNT`] pages that
+/// are evenly spaced on disk, starting at an offset that `seed` selects. May block.
 pub(crate) fn estimate(
     engine: &dyn Engine,
     flush_versions: &Arc<Vec<Version>>,
@@ -177,34 +211,47 @@ pub(crate) fn estimate(
     let stride_bytes = disk_bytes(engine, range) / SAMPLE_COUNT;
     let Some(first_offset) = seed.checked_rem(stride_bytes) else { return Ok(0) };
     let mut garbage_bytes = 0;
-    for sample in 0..SAMPLE_COUNT {
-        let offset = first_offset + sample * stride_bytes;
-        let [mut start, mut end] = [prefix_at(engine, range, offset), range.end].map(first_key_of_prefix);
-        let filter = &mut SupersededFilter::new(Arc::clone(flush_versions));
-        let mut page = Page::read(engine, filter, &start, &end, PAGE_BYTES)?;
-        if let Some(key_prefix) = page.large_key().filter(|key_prefix| key_prefix.starts_with(&start)) {
-            // Garbage is often concentrated at one end of a key. The filter has now seen the key's watermarks.
-            let key_offset = engine.disk_bytes(&first_key_of_prefix(range.from), key_prefix);
-            (start, end) =
-                (cell_at(engine, key_prefix, offset.saturating_sub(key_offset)), end_of(key_prefix));
-            page = Page::read(engine, filter, &start, &end, IN_KEY_PAGE_BYTES)?;
-        }
-        // The engine attributes a block to a key just after the block's last one. If no row begins with `start`,
-        // the block that is attributed to `start` therefore precedes the page.
-        if !page.first_row.as_ref().is_some_and(|(row_key, _)| row_key.starts_with(&start)) {
-            start = end_of(&start);
-        }
-        let page_disk_bytes = engine.disk_bytes(&start, page.next.as_ref().unwrap_or(&end));
-        garbage_bytes += scale(stride_bytes, page.bytes.garbage_in(page_disk_bytes), page_disk_bytes);
+    for index in 0..SAMPLE_COUNT {
+        let (rows, disk_bytes) = sample(engine, flush_versions, range, first_offset + index * stride_bytes)?;
+        garbage_bytes += scale(stride_bytes, rows.garbage_in(disk_bytes), disk_bytes);
     }
     Ok(garbage_bytes)
+}
+
+/// Reads a page at byte number `offset` of `range` on disk. Returns the size of its rows, and its size on disk.
+fn sample(
+    engine: &dyn Engine,
+    flush_versions: &Arc<Vec<Version>>,
+    range: PrefixRange,
+    offset: u64,
+) -> Result<(RowBytes, u64), StorageError> {
+    let new_filter = || SupersededFilter::new(Arc::clone(flush_versions));
+    let [first, start, end] =
+        [range.from, prefix_at(engine, range, offset), range.end].map(first_key_of_prefix);
+    let filter = &mut new_filter();
+    let page = Page::read(engine, filter, &start, &end, PAGE)?;
+    if let Some(key_prefix) = page.large_key().filter(|key_prefix| key_prefix.starts_with(&start)) {
+        // Garbage is often concentrated at one end of a key. The filter has now seen the key's watermarks.
+        let offset_in_key = offset.saturating_sub(engine.disk_bytes(&first, key_prefix));
+        let (start, end) = (cell_at(engine, key_prefix, offset_in_key), end_of(key_prefix));
+        let page = Page::read(engine, filter, &start, &end, IN_KEY_PAGE)?;
+        return Ok((page.bytes, page.disk_bytes(engine, &start, &end)));
+    }
+    let (mut rows, mut disk_bytes) = (page.bytes, page.disk_bytes(engine, &start, &end));
+    if page.next.is_none() {
+        // Wrap around. Otherwise the first rows of the range would be sampled less often than the last ones.
+        let rest = Page::read(engine, &mut new_filter(), &first, &start, page.shortfall(PAGE))?;
+        rows += rest.bytes;
+        disk_bytes += rest.disk_bytes(engine, &first, &start);
+    }
+    Ok((rows, disk_bytes))
 }
 
 /// The leading bytes of the row keys that lie within about a page of byte number `offset` of a key on disk.
 fn cell_at(engine: &dyn Engine, key_prefix: &[u8], offset: u64) -> Vec<u8> {
     let (mut start, byte_values) = (key_prefix.to_vec(), Vec::from_iter(0..u8::MAX));
     while start.len() < key_prefix.len() + CELL_BYTES_MAX
-        && engine.disk_bytes(&start, &end_of(&start)) > IN_KEY_PAGE_BYTES / 2
+        && engine.disk_bytes(&start, &end_of(&start)) > IN_KEY_PAGE.bytes / 2
     {
         let ends_before =
             |byte: &u8| engine.disk_bytes(key_prefix, &end_of(&[&start[..], &[*byte]].concat())) <= offset;

@@ -62,15 +62,14 @@ impl Store {
             if should_stop.load(Ordering::Acquire) {
                 return Ok(false);
             }
-            let page = Page::read(engine, &mut filter, &start, &end, garbage::PAGE_BYTES)?;
+            let page = Page::read(engine, &mut filter, &start, &end, garbage::PAGE)?;
             // These deletions need neither a lock nor the GC watermark: they change no record, because the rows
             // that supersede the entries stay, and precede the deletions in the write-ahead log.
             let mut batch = Batch::default();
             page.entries_to_delete.iter().for_each(|row_key| batch.delete(Family::Rows, row_key));
             engine.wait_for_flush_backlog()?;
             self.write_unsynced(&mut batch)?;
-            bytes.live += page.bytes.live;
-            bytes.obsolete += page.bytes.obsolete;
+            bytes += page.bytes;
             next = page.next;
         }
         if bytes.garbage_in(range.disk_bytes) < garbage_bytes_min {

@@ -58,7 +58,9 @@ fn assert_reclaims(store: &Store, percent: u64) {
 
 #[test]
 fn the_space_of_deleted_strings_is_reclaimed_whatever_their_size() {
-    for (count, value_bytes) in [(KEY_COUNT, VALUE_BYTES), (64, 200_000), (2, 12 << 20)] {
+    for (count, value_bytes) in
+        [(KEY_COUNT, VALUE_BYTES), (64, 200_000), (2, 3 << 20), (4, 2 << 20), (2, 12 << 20)]
+    {
         let disk = Disk::rocks();
         let store = disk.open();
         write_strings(&store, count, value_bytes);
