@@ -73,6 +73,12 @@ impl<'a> Publisher<'a> {
         let Some(replica) = replica_to_query(self.worker, self.shared, channel) else {
             return Ok(self.fan_out((kind, channel), message).await);
         };
+        // Each worker has its own link to the replica, so the message could overtake the announcement of a local
+        // subscription.
+        let has_local_subscribers = !self.shared.pubsub.lock().local_subscribers(kind, channel).is_empty();
+        if has_local_subscribers && self.worker.node().client_worker_count() > 1 {
+            self.shared.queued_subscriptions.wait_for_confirmations(self.worker.node()).await;
+        }
         self.confirm().await;
         let request = PubSubMessage::Publish { kind, channel, payload: message };
         match query_nodes(self.worker, vec![replica], &request).await[..] {

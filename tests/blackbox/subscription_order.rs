@@ -60,6 +60,25 @@ fn a_transaction_that_runs_on_another_node_does_not_overtake_a_subscribe() {
     race_with_subscribe(&cluster, "Ex", "EVAL redis.call('publish',ARGV[1],'m') 1 KEY CHANNEL", 600);
 }
 
+#[test]
+fn a_message_that_another_node_relays_does_not_overtake_a_subscribe() {
+    let cluster = Cluster::start_with(5, &["--workers", "2"]);
+    let (mut publisher, mut subscribers) = (cluster.client(0), [(); 4].map(|()| cluster.client(0)));
+    subscribers.iter_mut().for_each(|subscriber| drop(subscriber.run("PING")));
+    for (subscribe, publish) in
+        [("SUBSCRIBE", "PUBLISH"), ("PSUBSCRIBE", "PUBLISH"), ("SSUBSCRIBE", "SPUBLISH")]
+    {
+        // Node 0 is not a replica of about 40% of the channels.
+        for round in 0..400 {
+            let (channel, subscriber) = (format!("{subscribe}{round}"), &mut subscribers[round % 4]);
+            subscriber.send_raw(format!("{subscribe} {channel}\r\n").as_bytes()).unwrap();
+            assert_eq!(publisher.run(&format!("{publish} {channel} m")), Reply::Integer(1), "{channel}");
+            // The confirmation and the message.
+            (0..2).for_each(|_| drop(subscriber.receive().unwrap()));
+        }
+    }
+}
+
 /// In each round, sends `SUBSCRIBE` to node 0, and then `commands` on another connection. Checks that their
 /// message arrives. `commands` may contain the placeholders `CHANNEL`, and `KEY` for a new key.
 fn race_with_subscribe(cluster: &Cluster, event_classes: &str, commands: &str, rounds: usize) {

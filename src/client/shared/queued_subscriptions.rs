@@ -3,8 +3,9 @@
 //! Redis runs all commands of a pipeline as soon as they arrive, and some clients therefore publish on one
 //! connection without waiting for the reply to `SUBSCRIBE` on another. In Gyre, that `SUBSCRIBE` may be *queued*
 //! behind earlier commands of its pipeline, which wait for other nodes or for the disk.
-//! Or it may still be in a socket that another worker has yet to read. A transaction may run on another node, so it
-//! also waits for the subscriptions that are *unconfirmed*: applied here, but possibly not on the other nodes.
+//! Or it may still be in a socket that another worker has yet to read. Another node may run a transaction or
+//! relay a message, so these also wait for the subscriptions that are *unconfirmed*: applied here, but possibly not
+//! on the other nodes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
