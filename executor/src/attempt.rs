@@ -27,7 +27,8 @@ use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
 
-pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary, serve_remote_key};
+pub(crate) use remote::serve_remote_key;
+pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary};
 
 /// An attempt yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
@@ -57,8 +58,8 @@ pub trait AttemptHost {
     /// Runs [`Coordinator::read`].
     fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> impl Future<Output = Outcome>;
 
-    /// Sends `request` to `node`, which passes it to [`serve_remote_key`]. Returns `None` if there is no
-    /// response.
+    /// Sends `request` to `node`, which passes it to [`Executor::serve_remote_key`](crate::Executor::serve_remote_key).
+    /// Returns `None` if there is no response.
     fn call(&self, node: NodeId, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>>;
 
     /// Lets the worker serve other clients.

@@ -23,7 +23,7 @@ mod scheduler;
 mod watch;
 pub mod wire;
 
-pub use attempt::{Attempt, AttemptHost, REMOTE_KEY_MARKER, fetch_record_summary, serve_remote_key};
+pub use attempt::{Attempt, AttemptHost, REMOTE_KEY_MARKER, fetch_record_summary};
 pub use chain::{RmwChain, RmwStep};
 pub use forwarding::{AwaitedTransactions, ForwardedBy};
 pub use host::{CommitRequest, Destination, Host};

@@ -7,7 +7,7 @@
 //! shares the next batch with the other waiting requests. Many requests for one key therefore cost one commit
 //! per round trip. Latches only avoid conflicts: the validation at the commit is what isolates transactions.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::pin::pin;
 use std::rc::Rc;
@@ -19,10 +19,12 @@ use futures_util::future::{Either, join_all, select};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
+use gyre_cluster::transaction::EvaluationCache;
 use gyre_protocol::Reply;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 
+use crate::attempt::serve_remote_key;
 use crate::batch::{self, BatchResult, Entry};
 use crate::forwarding::{AwaitedTransactions, ForwardedBy};
 use crate::host::{Destination, Host};
@@ -45,6 +47,8 @@ const DEFERRALS_MAX: u8 = 8;
 const SMALL_BATCH_KEYS: usize = 32;
 /// The maximum time for which a small batch waits for the running batch of its class.
 const CLASS_LATCH_DURATION: Duration = Duration::from_millis(2);
+/// An unused record stays in the [`EvaluationCache`] for one to two times this long.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// For the hash of each latched key, the index of the worker that runs the batch. A node's workers share it.
 #[derive(Default)]
@@ -61,6 +65,9 @@ pub struct Executor<H: Host> {
     waiting: RefCell<HashMap<u64, Vec<Entry<H>>>>,
     /// For each class that has just started a batch, the requests that wait for that batch.
     waiting_by_class: RefCell<HashMap<BatchClass, Vec<Entry<H>>>>,
+    evaluations: RefCell<EvaluationCache>,
+    /// Whether a task is evicting the unused records of `evaluations`.
+    is_evicting: Cell<bool>,
 }
 
 /// The key by which requests are grouped: only requests of the same *class* may share a batch.
@@ -84,6 +91,8 @@ impl<H: Host> Executor<H> {
             ready: RefCell::default(),
             waiting: RefCell::default(),
             waiting_by_class: RefCell::default(),
+            evaluations: RefCell::default(),
+            is_evicting: Cell::new(false),
         })
     }
 
@@ -150,6 +159,24 @@ impl<H: Host> Executor<H> {
             return Vec::new();
         }
         self.run_here(host, request).await
+    }
+
+    /// Serves the `request` of an [`AttemptHost::call`](crate::AttemptHost::call), and returns the response. It is
+    /// empty if the request has failed.
+    pub async fn serve_remote_key(self: &Rc<Self>, host: &H, request: &[u8]) -> Vec<u8> {
+        let response = serve_remote_key(host, &self.evaluations, request).await;
+        if !self.evaluations.borrow().is_empty() && !self.is_evicting.replace(true) {
+            host.spawn(Rc::clone(self).evict_evaluations(host.clone()));
+        }
+        response.unwrap_or_default()
+    }
+
+    async fn evict_evaluations(self: Rc<Self>, host: H) {
+        while !self.evaluations.borrow().is_empty() {
+            host.sleep(EVICTION_INTERVAL).await;
+            self.evaluations.borrow_mut().evict_unused();
+        }
+        self.is_evicting.set(false);
     }
 
     /// Runs `request`, which has been routed to this node. Returns the replies for a prefix of its

@@ -20,7 +20,7 @@ use gyre_cluster::wire::{Malformed, Reader};
 use gyre_commands::{CommandError, CommandSpec};
 use gyre_executor::{
     AttemptHost, CommitRequest, Destination, Host, REMOTE_KEY_MARKER, Request, Transaction, TransactionFlags,
-    serve_remote_key, wire,
+    wire,
 };
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, Store};
@@ -292,7 +292,8 @@ impl Connections {
             let levels = SessionSettings::new(0, &worker.node().config.load()).levels;
             let (cx, request) = (CommandContext::without_connection(worker, self, 0, levels), bytes.to_vec());
             tokio::task::spawn_local(async move {
-                respond(cx.worker(), origin, serve_remote_key(&cx, &request).await.unwrap_or_default());
+                let response = cx.connections().executor.serve_remote_key(&cx, &request).await;
+                respond(cx.worker(), origin, response);
             });
         } else if let Some(rpc) = RpcRequest::decode(bytes) {
             tokio::task::spawn_local(async move { respond(&worker, origin, rpc.run(&worker, &self).await) });

@@ -107,6 +107,38 @@ fn no_command_transfers_a_collection_to_access_a_part_of_it() {
     assert_eq!(excessive, []);
 }
 
+#[test]
+fn the_traffic_of_a_transaction_is_linear_in_its_writes_to_remote_collections() {
+    let (cluster, single_node) = (start_filled(5), start_filled(1));
+    let (mut clients, mut reference) = (cluster.clients(), single_node.client(0));
+    // A stale replica would make a transaction run again.
+    clients.iter_mut().for_each(|client| assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok()));
+    // Each round also reads the transaction's earlier writes, and has a command that the primary rejects.
+    let round = "RPUSH l# _; LPOP l#; LRANGE l# -2 -1; ZINCRBY z# 1 _; ZRANK z# _; INCR z#";
+    for (node, key) in (0..clients.len()).flat_map(|node| (0..KEY_COUNT).map(move |key| (node, key))) {
+        let [short_bytes, long_bytes] = [12, 48].map(|round_count| {
+            let rounds =
+                (0..round_count).map(|index| round.replace('_', &format!("{index:0ELEMENT_BYTES$}")));
+            let lines =
+                lines_of(&format!("MULTI; SELECT 0; {}; EXEC", Vec::from_iter(rounds).join("; ")), key);
+            let bytes_before = peer_bytes(&mut clients);
+            assert_eq!(
+                clients[node].pipeline(&lines),
+                reference.pipeline(&lines),
+                "key {key} on node {node}"
+            );
+            peer_bytes(&mut clients) - bytes_before
+        });
+        // The constant allows for background traffic.
+        let bytes_max = 4 * short_bytes + ELEMENT_COUNT * ELEMENT_BYTES;
+        assert!(long_bytes < bytes_max, "{short_bytes} and {long_bytes} bytes for key {key} on node {node}");
+    }
+    for case in ["LRANGE l# 0 -1", "ZRANGE z# 0 -1 WITHSCORES"] {
+        let lines = Vec::from_iter((0..KEY_COUNT).flat_map(|key| lines_of(case, key)));
+        assert_eq!(clients[0].pipeline(&lines), reference.pipeline(&lines));
+    }
+}
+
 /// `SELECT` keeps each transaction on its client's node.
 #[test]
 fn transactions_on_remote_collections_are_isolated_and_read_their_own_writes() {

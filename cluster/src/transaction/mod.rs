@@ -15,4 +15,4 @@ pub(crate) mod wire;
 mod write_set;
 
 pub use intent::{Intent, TransactionId, TransactionMembers, TransactionPart};
-pub use write_set::{Evaluation, WriteSet, WriteSetEnv};
+pub use write_set::{Evaluation, EvaluationCache, WriteSet, WriteSetEnv};

@@ -6,6 +6,7 @@
 //! A *remote key* is a large collection of which the transaction has fetched only a *summary*: the record
 //! without its elements. See the `remote` module.
 
+mod evaluation_cache;
 mod remote;
 
 use std::ops::Range;
@@ -18,6 +19,7 @@ use crate::key::KeyBuf;
 use crate::rmw::{self, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, limits};
 use crate::topology::DatabaseRange;
 
+pub use evaluation_cache::EvaluationCache;
 pub use remote::Evaluation;
 
 /// A transaction's read set as well as its write set. For each key that the transaction has read or written,

@@ -7,18 +7,20 @@
 //! request = 1 u8 | level u8 | db u8 | length, key | evaluation request, or nothing to request a summary
 //! ```
 
+use std::cell::RefCell;
+
 use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::rmw::{Rmw, RmwError, RmwReply};
-use gyre_cluster::transaction::{Evaluation, WriteSet};
+use gyre_cluster::transaction::{Evaluation, EvaluationCache, WriteSet};
 use gyre_cluster::wire::{Reader, put_length_prefixed};
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Projection, Record};
 
 use super::{Attempt, AttemptHost, Interruption, ReadSource};
 
-/// The first byte of a request for [`serve_remote_key`]. No RESP request or forwarded transaction starts with
-/// it.
+/// The first byte of a request for [`serve_remote_key`](crate::Executor::serve_remote_key). No RESP request
+/// or forwarded transaction starts with it.
 pub const REMOTE_KEY_MARKER: u8 = 1;
 
 /// Asks the primary of `key` to read the key at `level` and return its [summary](Record::encode_summary).
@@ -42,9 +44,12 @@ async fn call_primary(
     host.call(primary, request).await
 }
 
-/// Serves the `request` of an [`AttemptHost::call`]. If the result is `None`, the host sends an empty
-/// response.
-pub async fn serve_remote_key(host: &impl AttemptHost, request: &[u8]) -> Option<Vec<u8>> {
+/// Returns the response to `request`, or `None` if the request is malformed or the key cannot be read.
+pub(crate) async fn serve_remote_key(
+    host: &impl AttemptHost,
+    cache: &RefCell<EvaluationCache>,
+    request: &[u8],
+) -> Option<Vec<u8>> {
     let [REMOTE_KEY_MARKER, level, db, rest @ ..] = request else { return None };
     let mut reader = Reader::new(rest);
     let key = KeyRef::new(*db, reader.length_prefixed().ok()?);
@@ -53,7 +58,7 @@ pub async fn serve_remote_key(host: &impl AttemptHost, request: &[u8]) -> Option
     };
     match reader.take_remaining() {
         [] => record.encode_summary(),
-        evaluation => WriteSet::evaluate(key, record, evaluation).ok(),
+        evaluation => WriteSet::evaluate(key, record, evaluation, &mut cache.borrow_mut()).ok(),
     }
 }
 
@@ -102,19 +107,34 @@ impl<S: Default> Attempt<S> {
         key: KeyRef<'_>,
         rmw: &Rmw<'_>,
     ) -> Option<Result<RmwReply, RmwError>> {
-        if let Some(request) =
-            self.update(host, key, |write_set, env| write_set.evaluation_request(key, rmw, env))?
-            && let Some(response) = call_primary(host, key, self.level(), &request).await
-            && let Ok(evaluation) =
-                self.update(host, key, |write_set, _| write_set.apply_evaluation(key, &response))?
-        {
-            match evaluation {
-                Evaluation::Done(result) => return Some(result),
-                Evaluation::Changed => self.interrupt(Interruption::RemoteKeyChanged),
+        let mut evaluation = self.evaluate(host, key, rmw, true).await;
+        if matches!(evaluation, Some(Evaluation::NotCached)) {
+            evaluation = self.evaluate(host, key, rmw, false).await;
+        }
+        match evaluation {
+            Some(Evaluation::Done(result)) => return Some(result),
+            Some(Evaluation::Changed) => self.interrupt(Interruption::RemoteKeyChanged),
+            Some(Evaluation::NotCached) | None => {
+                if !self.is_interrupted() && self.fetch_whole(host, key).await {
+                    return self.update(host, key, |write_set, env| write_set.apply_rmw(key, rmw, env));
+                }
             }
-        } else if self.fetch_whole(host, key).await {
-            return self.update(host, key, |write_set, env| write_set.apply_rmw(key, rmw, env));
         }
         None
+    }
+
+    /// Sends one [evaluation request](WriteSet::evaluation_request), and buffers the rows of the response.
+    async fn evaluate(
+        &self,
+        host: &impl AttemptHost<AttemptState = S>,
+        key: KeyRef<'_>,
+        rmw: &Rmw<'_>,
+        may_be_cached: bool,
+    ) -> Option<Evaluation> {
+        let request = self.update(host, key, |write_set, env| {
+            write_set.evaluation_request(key, rmw, env, may_be_cached)
+        })??;
+        let response = call_primary(host, key, self.level(), &request).await?;
+        self.update(host, key, |write_set, _| write_set.apply_evaluation(key, &response))?.ok()
     }
 }

@@ -4,20 +4,25 @@
 //!
 //! A replica *evaluates* each read-modify-write (RMW) on such a key (function shipping). It applies the
 //! transaction's earlier rows and the RMW to a copy of its record, and returns the reply and the new rows. It
-//! stores nothing and keeps no state.
+//! stores nothing. If every request repeated the earlier rows, the cost would be quadratic. Once these rows are
+//! large, the replica therefore keeps its copy in an [`EvaluationCache`], and requests only refer to it.
 //!
 //! ```text
-//! request  = digest | now | actor | writer ID | version | length, earlier rows | RMW
+//! request  = digest | now | actor | writer ID | version | earlier rows | RMW
+//! earlier rows = 0 | length, rows
+//!             or 1 | newest version and digest of the cached copy
 //! response = CHANGED
+//!         or NOT_CACHED
 //!         or REJECTED | error code
 //!         or DONE | repeated name bytes | length, summary | length, rows | reply
 //! ```
 
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 
+use super::evaluation_cache::{EvaluationCache, state_id};
 use super::{Entry, WriteSet, WriteSetEnv};
 use crate::rmw::{Rmw, RmwError, RmwReply, limits};
-use crate::wire::{Malformed, Reader, put_length_prefixed};
+use crate::wire::{Malformed, Reader, put_length_prefixed, put_u64, put_version};
 
 /// The estimated cost of a round trip, expressed as an equivalent number of transferred bytes.
 const ROUND_TRIP_BYTES: usize = 1 << 10;
@@ -28,6 +33,7 @@ const EVALUATION_BUDGET_BYTES_MIN: usize = 16 << 10;
 const CHANGED: u8 = 0;
 const REJECTED: u8 = 1;
 const DONE: u8 = 2;
+const NOT_CACHED: u8 = 3;
 
 /// The result of an RMW on a remote key.
 #[derive(Debug, PartialEq)]
@@ -36,6 +42,8 @@ pub enum Evaluation {
     Done(Result<RmwReply, RmwError>),
     /// The replica's record is not the one that the transaction has read.
     Changed,
+    /// The request has omitted the earlier rows, but the replica needs them.
+    NotCached,
 }
 
 impl WriteSet {
@@ -73,22 +81,32 @@ impl WriteSet {
         is_unchanged
     }
 
-    /// Encodes a request for [`WriteSet::evaluate`]. Every request repeats the transaction's earlier rows.
-    /// Returns `None` once the evaluations on `key` have cost as much as fetching the collection would (the
+    /// Encodes a request for [`WriteSet::evaluate`]. It includes the transaction's earlier rows, unless they
+    /// are large and `may_be_cached` is true. Returns `None` once the evaluations on `key` have cost as much as fetching the collection would (the
     /// break-even rule of the ski rental problem). The caller must then fetch the whole record.
     pub fn evaluation_request(
         &mut self,
         key: KeyRef<'_>,
         rmw: &Rmw<'_>,
         env: &WriteSetEnv<'_>,
+        may_be_cached: bool,
     ) -> Option<Vec<u8>> {
         let entry = self.entry_mut(key);
+        let omits_rows = may_be_cached && is_worth_caching(&entry.written_rows);
+        let row_bytes = if omits_rows { 0 } else { entry.written_rows.bytes() };
         let budget = entry.remote_budget_bytes.as_mut()?;
-        *budget = budget.checked_sub(ROUND_TRIP_BYTES + entry.written_rows.bytes())?;
+        *budget = budget.checked_sub(ROUND_TRIP_BYTES + row_bytes)?;
         let version = (env.version_after)(entry.current.newest_version());
         let numbers = [entry.read_digest, env.now.0, env.actor, env.writer_id, version.hlc.0, version.node];
         let mut out = numbers.map(u64::to_le_bytes).concat();
-        put_length_prefixed(&mut out, entry.written_rows.encoded());
+        out.push(omits_rows.into());
+        if omits_rows {
+            let (newest_version, digest) = state_id(&entry.current);
+            put_version(&mut out, newest_version);
+            put_u64(&mut out, digest);
+        } else {
+            put_length_prefixed(&mut out, entry.written_rows.encoded());
+        }
         rmw.encode(&mut out);
         Some(out)
     }
@@ -97,7 +115,12 @@ impl WriteSet {
     ///
     /// # Errors
     /// If the request is malformed, or if the RMW creates a string, which has no summary.
-    pub fn evaluate(key: KeyRef<'_>, mut record: Record, request: &[u8]) -> Result<Vec<u8>, Malformed> {
+    pub fn evaluate(
+        key: KeyRef<'_>,
+        mut record: Record,
+        request: &[u8],
+        cache: &mut EvaluationCache,
+    ) -> Result<Vec<u8>, Malformed> {
         let reader = &mut Reader::new(request);
         let (digest, now, actor, writer_id) =
             (reader.u64()?, UnixMillis(reader.u64()?), reader.u64()?, reader.u64()?);
@@ -106,18 +129,29 @@ impl WriteSet {
         if record.digest() != digest || record.newest_version() >= version {
             return Ok(vec![CHANGED]);
         }
-        add_rows(&mut record, key, &read_rows(reader)?);
+        let should_cache = if reader.bool()? {
+            let Some(cached) = cache.remove(key, (reader.version()?, reader.u64()?)) else {
+                return Ok(vec![NOT_CACHED]);
+            };
+            record = cached;
+            true
+        } else {
+            let rows = read_rows(reader)?;
+            add_rows(&mut record, key, &rows);
+            is_worth_caching(&rows)
+        };
         let rmw = Rmw::decode(reader.take_remaining())
             .ok()
             .filter(|rmw| !rmw.has_causal_context())
             .ok_or(Malformed)?;
         let mut copy = WriteSet::default();
         copy.add_to_read_set(key, record);
-        let reply = match copy.apply_rmw(
-            key,
-            &rmw,
-            &WriteSetEnv { now, actor, writer_id, version_after: &|_| version },
-        ) {
+        let env = WriteSetEnv { now, actor, writer_id, version_after: &|_| version };
+        let result = copy.apply_rmw(key, &rmw, &env);
+        if should_cache {
+            cache.insert(key, copy.entry_mut(key).current.clone());
+        }
+        let reply = match result {
             Ok(reply) => reply,
             Err(error) => return Ok(vec![REJECTED, error as u8]),
         };
@@ -137,6 +171,7 @@ impl WriteSet {
     pub fn apply_evaluation(&mut self, key: KeyRef<'_>, response: &[u8]) -> Result<Evaluation, Malformed> {
         let reader = &mut match response {
             [CHANGED] => return Ok(Evaluation::Changed),
+            [NOT_CACHED] => return Ok(Evaluation::NotCached),
             [REJECTED, code] => {
                 return Ok(Evaluation::Done(Err(RmwError::from_code(*code).map_err(|_| Malformed)?)));
             }
@@ -175,6 +210,11 @@ impl WriteSet {
     fn entry_mut(&mut self, key: KeyRef<'_>) -> &mut Entry {
         self.position(key).and_then(|position| self.entries.get_mut(position)).expect("the key was read")
     }
+}
+
+/// Whether repeating `rows` in a request costs more than the round trip that a cache miss would add.
+fn is_worth_caching(rows: &Record) -> bool {
+    rows.bytes() > ROUND_TRIP_BYTES
 }
 
 fn add_rows(record: &mut Record, key: KeyRef<'_>, rows: &Record) {

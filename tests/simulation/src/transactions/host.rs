@@ -21,7 +21,7 @@ use gyre_cluster::time::Now;
 use gyre_cluster::wire::Reader;
 use gyre_executor::{
     Attempt, AttemptHost, AwaitedTransactions, CommitRequest, Destination, Executor, Host, REMOTE_KEY_MARKER,
-    Request, Transaction, serve_remote_key, wire,
+    Request, Transaction, wire,
 };
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, Store};
@@ -170,7 +170,7 @@ impl SimHost {
             return vec![self.awaited.contains(id).into()];
         }
         if bytes.starts_with(&[REMOTE_KEY_MARKER]) {
-            return serve_remote_key(self, bytes).await.unwrap_or_default();
+            return executor.serve_remote_key(self, bytes).await;
         }
         let request = wire::decode_request(bytes).expect("a forwarded request is well-formed");
         let (resp, mut response) = (request.options.resp, Vec::new());
