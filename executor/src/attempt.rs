@@ -8,6 +8,7 @@
 //! that it must not commit. The *host* is the worker or simulation that performs the attempt's I/O.
 
 mod remote;
+mod revalidation;
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -94,9 +95,11 @@ pub(crate) enum ReadSource {
 /// Why an attempt must not commit.
 #[derive(Clone, Debug)]
 pub(crate) enum Interruption {
-    /// A read has failed or a limit was exceeded. The transaction that caused the failure receives this
-    /// error.
+    /// A read has failed. The transaction that caused the failure receives this error.
     Failed(Reply),
+    /// Like `Failed`, for a transaction that has exceeded a limit. A script may have done so only because its
+    /// reads were inconsistent, so they must be validated first.
+    LimitExceeded(Reply),
     /// The running transaction has timed out, or its script was killed. It receives this error, and does
     /// not run again.
     Stopped(Reply),
@@ -104,8 +107,8 @@ pub(crate) enum Interruption {
     StaleRead,
     /// The attempt needs this large collection, which this node does not store.
     RemoteCollection(KeyBuf),
-    /// A collection that the attempt accesses by RPC has changed between two accesses.
-    RemoteKeyChanged,
+    /// A key has changed since the attempt read it, so the commit would fail.
+    KeyChanged,
 }
 
 /// The state of one attempt. `S` is the host's [`AttemptHost::AttemptState`].
@@ -124,6 +127,8 @@ pub struct Attempt<S> {
     /// When the attempt started, or last yielded to the event loop.
     slice_started_at: Cell<MonoMicros>,
     access_count: Cell<usize>,
+    /// The size of the read set when it was last found to be consistent.
+    consistent_key_count: Cell<usize>,
 }
 
 impl<S: Default> Attempt<S> {
@@ -138,6 +143,7 @@ impl<S: Default> Attempt<S> {
             interruption: RefCell::default(),
             slice_started_at: Cell::new(now.mono),
             access_count: Cell::new(0),
+            consistent_key_count: Cell::new(0),
         }
     }
 
@@ -229,7 +235,9 @@ impl<S: Default> Attempt<S> {
             self.update(host, key, |write_set, env| write_set.apply_rmw(key, rmw, env))
         };
         match result {
-            Some(Err(error)) if error.exceeds_key_name_limit() => self.abort(Reply::error(error.to_string())),
+            Some(Err(error)) if error.exceeds_key_name_limit() => {
+                self.exceed_limit(Reply::error(error.to_string()));
+            }
             Some(result) => return result.map_or_else(Outcome::Rejected, Outcome::RmwDone),
             None => {}
         }
@@ -253,7 +261,7 @@ impl<S: Default> Attempt<S> {
             change(write_set, &WriteSetEnv { now: now.wall, actor, writer_id, version_after })
         });
         let charge = host.charge_resize(&self.state, old_bytes, write_set.written_bytes());
-        charge.map(|()| result).map_err(|error| self.abort(error)).ok()
+        charge.map(|()| result).map_err(|error| self.exceed_limit(error)).ok()
     }
 
     /// Adds `keys` to the read set concurrently. If they were read one at a time, each read would wait
@@ -320,7 +328,7 @@ impl<S: Default> Attempt<S> {
     fn add_to_read_set(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>, record: Record) {
         match host.charge_read(&self.state, key, &record) {
             Ok(()) => self.write_set.borrow_mut().add_to_read_set(key, record),
-            Err(error) => self.abort(error),
+            Err(error) => self.exceed_limit(error),
         }
     }
 
@@ -330,7 +338,7 @@ impl<S: Default> Attempt<S> {
             return;
         }
         let is_local = host.inspect(|core| core.is_replica_of(key));
-        let key = key.with_projection(if is_local { Projection::Whole } else { Projection::WholeIfReady });
+        let key = with_read_projection(key, is_local);
         if self.read_source == ReadSource::AllReplicas {
             // This read serves only to trigger read repair. It fails if a replica is down, which is harmless:
             // the commit cannot use that replica.
@@ -371,6 +379,11 @@ impl<S: Default> Attempt<S> {
         self.interrupt(Interruption::Failed(error));
     }
 
+    /// Like [`Attempt::abort`], for a transaction that has exceeded a limit.
+    pub fn exceed_limit(&self, error: Reply) {
+        self.interrupt(Interruption::LimitExceeded(error));
+    }
+
     /// Discards the writes of the running transaction, which has timed out or whose script was killed. Its
     /// reply is `error`, and the other transactions of the batch run again.
     pub fn stop_transaction(&self, error: Reply) {
@@ -403,4 +416,9 @@ impl<S: Default> Attempt<S> {
         }
         true
     }
+}
+
+/// Selects the whole record of `key`, unless it is a large collection that this node does not store.
+fn with_read_projection(key: KeyRef<'_>, is_local: bool) -> KeyRef<'_> {
+    key.with_projection(if is_local { Projection::Whole } else { Projection::WholeIfReady })
 }

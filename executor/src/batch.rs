@@ -5,6 +5,7 @@
 //! A batch is *contended* if its requests have conflicted in an earlier batch. A batch that keeps conflicting
 //! makes a *priority claim* on its keys, so that other writers wait for it.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,6 +35,11 @@ const ATTEMPT_BYTES_MAX: usize = 1 << 20;
 /// If the commands of requests with different keys take longer than this, the batch is canceled and split, so
 /// that one slow transaction does not delay unrelated clients.
 const SHARED_DURATION_MAX: Duration = Duration::from_millis(50);
+/// A script's reads are first [revalidated](Attempt::revalidate) after this long. The delay doubles with each
+/// retry, so that a slow script eventually runs to its end, and can claim priority on all of its keys.
+const REVALIDATION_DELAY: Duration = Duration::from_millis(250);
+/// The interval between the revalidations of an attempt grows by this factor, which keeps their total cost linear.
+const REVALIDATION_BACKOFF: u32 = 4;
 
 const TOO_MANY_CONFLICTS: &str =
     "UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again";
@@ -135,7 +141,12 @@ impl<H: Host> Batch<'_, H> {
             let attempt =
                 Rc::new(Attempt::new(host.time(), self.levels.read_level(), self.read_source, may_move));
             let is_canceled = if self.batching != Batching::ByReplicas || self.entries.len() == 1 {
-                self.execute(&attempt).await;
+                if self.has_script() {
+                    let revalidation = pin!(revalidate_periodically(&host, &attempt, commit_count));
+                    select(pin!(self.execute(&attempt)), revalidation).await;
+                } else {
+                    self.execute(&attempt).await;
+                }
                 false
             } else {
                 let (execution, timer) =
@@ -146,6 +157,12 @@ impl<H: Host> Batch<'_, H> {
                 Some(Interruption::Stopped(error)) => return self.remove_stopped_transaction(error),
                 _ if is_canceled => return BatchResult::TooSlow,
                 Some(Interruption::Failed(error)) => return BatchResult::Failed(error),
+                // The scheduler reruns the transactions of a failed batch one at a time.
+                Some(Interruption::LimitExceeded(error))
+                    if !self.has_script() || transaction_count(self.entries) > 1 =>
+                {
+                    return BatchResult::Failed(error);
+                }
                 Some(Interruption::RemoteCollection(key)) => return BatchResult::RemoteCollection(key),
                 Some(Interruption::StaleRead) => {
                     // Reads at the client's level wait for other transactions, which may need these locks.
@@ -153,8 +170,8 @@ impl<H: Host> Batch<'_, H> {
                     self.read_source = self.fresh_read_source();
                 }
                 None if self.remove_abandoned_entries().await => {}
-                interruption @ (None | Some(Interruption::RemoteKeyChanged)) => {
-                    if let Some(result) = self.commit(&attempt, interruption.is_none()).await {
+                interruption @ (None | Some(Interruption::KeyChanged | Interruption::LimitExceeded(_))) => {
+                    if let Some(result) = self.commit(&attempt, interruption).await {
                         return result;
                     }
                     commit_count += 1;
@@ -166,6 +183,12 @@ impl<H: Host> Batch<'_, H> {
             }
         }
         BatchResult::Done
+    }
+
+    fn has_script(&self) -> bool {
+        let mut transactions = self.entries.iter().flat_map(|entry| &entry.request.transactions);
+        transactions
+            .any(|transaction| transaction.commands().iter().any(|(command, _)| command.runs_script()))
     }
 
     /// Whether a large collection on another node interrupts the batch, so that the request that needs it can
@@ -251,10 +274,14 @@ impl<H: Host> Batch<'_, H> {
 
     /// Commits `attempt`. Returns `None` if the batch must run again.
     ///
-    /// `is_complete` is false if the attempt was interrupted because a collection on another node changed.
-    /// The commit then writes nothing, and only validates the reads. The resulting conflict lets the next
-    /// attempt claim priority, without which frequent writes to that collection would starve the batch.
-    async fn commit(&mut self, attempt: &Attempt<H::AttemptState>, is_complete: bool) -> Option<BatchResult> {
+    /// After an `interruption`, the commit writes nothing, and only validates the reads. A resulting conflict
+    /// lets the next attempt claim priority, without which frequent writes could starve the batch.
+    async fn commit(
+        &mut self,
+        attempt: &Attempt<H::AttemptState>,
+        interruption: Option<Interruption>,
+    ) -> Option<BatchResult> {
+        let is_complete = interruption.is_none();
         self.written_keys = attempt.write_set.borrow().written_keys().map(|(key, ..)| key.clone()).collect();
         if !is_complete {
             attempt.write_set.borrow_mut().discard_rows();
@@ -272,6 +299,11 @@ impl<H: Host> Batch<'_, H> {
                 .iter()
                 .filter(|entry| !entry.replies.is_empty() && !entry.request.is_read_only());
             writers.for_each(|entry| entry.host.add_receipt(receipt));
+        }
+        if let Some(Interruption::LimitExceeded(error)) = interruption
+            && !matches!(outcome, Outcome::Aborted { .. })
+        {
+            return Some(BatchResult::Failed(error));
         }
         Some(match outcome {
             Outcome::Committed if !is_complete => {
@@ -314,6 +346,20 @@ impl<H: Host> Batch<'_, H> {
     fn fail_executed(&mut self, error: &Reply) -> BatchResult {
         self.entries.iter_mut().for_each(|entry| entry.replies.fill(error.clone()));
         BatchResult::Done
+    }
+}
+
+/// Revalidates the reads of `attempt`, which follows `commit_count` failed commits. Never completes.
+async fn revalidate_periodically<H: Host>(
+    host: &H,
+    attempt: &Attempt<H::AttemptState>,
+    commit_count: usize,
+) -> Infallible {
+    let mut delay = REVALIDATION_DELAY * (1 << commit_count.min(ATTEMPTS_MIN));
+    loop {
+        host.sleep(delay).await;
+        Box::pin(attempt.revalidate(host)).await;
+        delay *= REVALIDATION_BACKOFF;
     }
 }
 

@@ -66,7 +66,7 @@ impl Environment for CommandContext {
 
     fn abort_transaction(&self, error: &CommandError) {
         if let Some(transaction) = self.transaction() {
-            transaction.abort(error.clone().into());
+            transaction.exceed_limit(error.clone().into());
         }
     }
 

@@ -31,6 +31,7 @@ mod large;
 mod locality;
 mod memory;
 mod monitoring;
+mod opacity;
 mod operator;
 mod outages;
 mod pipelines;

@@ -150,9 +150,8 @@ fn a_killed_script_does_not_run_again_if_an_earlier_script_of_its_pipeline_fails
         .unwrap();
     let endless_sha = Some(sha1hex(ENDLESS_SCRIPT.as_bytes()));
     eventually_equals("the second script is running", &endless_sha, || running_script(&mut admin));
-    for line in ["SET flag 1", "SCRIPT KILL", "CONFIG SET script-timeout-ms 200"] {
-        assert_eq!(admin.run(line), Reply::ok());
-    }
+    let lines = ["SET flag 1", "SCRIPT KILL", "CONFIG SET script-timeout-ms 200"].map(String::from);
+    assert_eq!(admin.pipeline(&lines), [(); 3].map(|()| Reply::ok()));
     client.receive().unwrap();
     assert!(client.receive().unwrap().error().contains("killed"));
 }

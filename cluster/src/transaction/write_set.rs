@@ -233,6 +233,11 @@ impl WriteSet {
         self.flushes.iter().rfind(|(databases, _)| databases.contains(db)).map(|(_, version)| *version)
     }
 
+    /// The read set: each key, with the digest of the record that was read.
+    pub fn read_digests(&self) -> impl ExactSizeIterator<Item = (&KeyBuf, u64)> {
+        self.entries.iter().map(|entry| (&entry.key, entry.read_digest))
+    }
+
     /// The written keys, each with its record before and after the transaction's writes.
     pub fn written_keys(&self) -> impl Iterator<Item = (&KeyBuf, &Record, &Record)> {
         let written_keys = self.entries.iter().filter(|entry| !entry.written_rows.is_absent());

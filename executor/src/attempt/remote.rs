@@ -73,7 +73,7 @@ impl<S: Default> Attempt<S> {
         if !summary.is_some_and(|summary| self.write_set.borrow_mut().add_summary(key, summary)) {
             self.fetch_whole(host, key).await;
         } else if let Err(error) = host.charge_read(&self.state, key, &Record::ABSENT) {
-            self.abort(error);
+            self.exceed_limit(error);
         }
     }
 
@@ -89,7 +89,7 @@ impl<S: Default> Attempt<S> {
                 self.add_to_read_set(host, key, record.clone());
                 let write_set = &mut *self.write_set.borrow_mut();
                 if write_set.is_remote(key) && !write_set.replace_summary(key, record) {
-                    self.interrupt(Interruption::RemoteKeyChanged);
+                    self.interrupt(Interruption::KeyChanged);
                 }
             }
             Outcome::Failed(failure) => self.abort(Reply::error(failure.to_string())),
@@ -113,7 +113,7 @@ impl<S: Default> Attempt<S> {
         }
         match evaluation {
             Some(Evaluation::Done(result)) => return Some(result),
-            Some(Evaluation::Changed) => self.interrupt(Interruption::RemoteKeyChanged),
+            Some(Evaluation::Changed) => self.interrupt(Interruption::KeyChanged),
             Some(Evaluation::NotCached) | None => {
                 if !self.is_interrupted() && self.fetch_whole(host, key).await {
                     return self.update(host, key, |write_set, env| write_set.apply_rmw(key, rmw, env));

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gyre_cluster::outcome::Failure;
 use gyre_commands::CommandError;
 use gyre_protocol::Reply;
 use gyre_scripting::{
@@ -86,6 +87,10 @@ pub async fn run_to_completion(
             interpreters.yield_to_event_loop().await;
             slice_started_at = Instant::now();
             supervise(cx, script, &mut has_warned);
+            if transaction.is_some_and(|transaction| transaction.is_interrupted()) {
+                // The attempt will be discarded, so no client receives this error.
+                input = ScriptInput::Stop(Failure::TransactionAborted.to_string());
+            }
         }
     }
 }
