@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use crate::support::client::encode;
 use crate::support::{Cluster, Reply};
 
 /// Runs scripts that execute `on_mismatch` if they see different values in two keys that are always equal. The
@@ -39,4 +40,27 @@ fn a_script_that_exceeds_a_limit_after_inconsistent_reads_runs_again() {
     for node_count in [1, 5] {
         assert_mismatch_is_hidden(node_count, "redis.call('SET', string.rep('k', 200000), 1)");
     }
+}
+
+#[test]
+fn a_script_that_times_out_after_inconsistent_reads_runs_again() {
+    // The script times out before its first periodic revalidation.
+    let cluster = Cluster::start_with(1, &["--script-timeout-ms", "240"]);
+    // The first run reads `a`, and waits for the subscriber that the test adds after it has changed both keys.
+    let script = "local a = redis.call('GET', 'a') \
+        while redis.call('PUBLISH', ARGV[1], '') == 0 do end \
+        while redis.call('GET', 'b') ~= a do end return a";
+    // On a busy machine, a round may also time out on consistent reads.
+    let replies = (0..10).map(|round| {
+        let (mut client, mut admin, channel) =
+            (cluster.client(0), cluster.client(0), format!("changed{round}"));
+        client.run("MSET a 0 b 0");
+        client.send_raw(&encode(&[b"EVAL", script.as_bytes(), b"0", channel.as_bytes()])).unwrap();
+        let is_running = |_| admin.run("FUNCTION STATS").field("running_script") != Some(&Reply::Null);
+        let has_started = (0..100).any(is_running);
+        admin.pipeline(&["MSET a 1 b 1".to_string(), format!("SUBSCRIBE {channel}")]);
+        (has_started, client.receive().unwrap())
+    });
+    let replies = Vec::from_iter(replies);
+    assert!(replies.contains(&(true, Reply::bulk("1"))), "{replies:?}");
 }

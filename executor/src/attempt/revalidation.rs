@@ -18,8 +18,8 @@ use super::{
 impl<S: Default> Attempt<S> {
     /// Interrupts the attempt if a key has changed since the attempt read it. Does nothing if the reads are already
     /// known to be consistent, even if they have become outdated since: the script then behaves as it would have in
-    /// some serial order.
-    pub(crate) async fn revalidate(&self, host: &impl AttemptHost<AttemptState = S>) {
+    /// some serial order. The host must also call this before it stops a transaction that has timed out.
+    pub async fn revalidate(&self, host: &impl AttemptHost<AttemptState = S>) {
         let key_count = self.write_set.borrow().read_digests().len();
         // A single read at the client's level is consistent by itself.
         let is_single_fresh_read = key_count == 1 && self.read_source != ReadSource::OneReplica;

@@ -86,7 +86,7 @@ pub async fn run_to_completion(
         if matches!(input, ScriptInput::Continue) || slice_started_at.elapsed() >= TIME_SLICE {
             interpreters.yield_to_event_loop().await;
             slice_started_at = Instant::now();
-            supervise(cx, script, &mut has_warned);
+            supervise(cx, script, &mut has_warned).await;
             if transaction.is_some_and(|transaction| transaction.is_interrupted()) {
                 // The attempt will be discarded, so no client receives this error.
                 input = ScriptInput::Stop(Failure::TransactionAborted.to_string());
@@ -98,10 +98,12 @@ pub async fn run_to_completion(
 /// Stops `script` if it has exceeded `script-timeout-ms`. Once the script has run for [`SLOW_AFTER`], this
 /// function does two more things: it logs a warning (only once), and it stops the script if the ACL user who
 /// started the script has been deleted.
-fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool) {
+async fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool) {
     let elapsed = script.started_at.elapsed();
     if elapsed >= cx.node().config.load().script_timeout() {
-        _ = script.stop_reason.set(StopReason::TimedOut);
+        if script.stop_reason.get().is_none() && !must_retry_after_timeout(cx).await {
+            _ = script.stop_reason.set(StopReason::TimedOut);
+        }
     } else if elapsed >= SLOW_AFTER {
         if cx.user().is_some_and(|user| !cx.shared().users.contains(user)) {
             _ = script.stop_reason.set(StopReason::UserDeleted);
@@ -111,6 +113,14 @@ fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool)
             tracing::warn!(script = script.name(), "a script has run for {seconds} s; SCRIPT KILL stops it");
         }
     }
+}
+
+/// Whether the transaction of `cx` may have timed out only because its reads were inconsistent. If so, it has been
+/// interrupted, and will run again.
+async fn must_retry_after_timeout(cx: &CommandContext) -> bool {
+    let Some(attempt) = cx.transaction() else { return false };
+    Box::pin(attempt.revalidate(cx)).await;
+    attempt.is_interrupted()
 }
 
 fn write_log_line(line: &ScriptLogLine) {
