@@ -27,6 +27,9 @@ pub(crate) const PAGE: PageSize = PageSize { bytes: 128 << 10, entries: 8 };
 const IN_KEY_PAGE: PageSize = PageSize { bytes: 32 << 10, ..PAGE };
 /// The number of pages from which [`estimate`] extrapolates.
 const SAMPLE_COUNT: u64 = 8;
+/// The step between the offsets of consecutive samples within their parts, as a fraction of 2^64. The fraction is
+/// √2 − 1, whose multiples are spread evenly (a Weyl sequence).
+const OFFSET_STEP: u64 = 0x6a09_e667_f3bc_c908;
 /// The number of bytes that identify a cell within its key: the kinds of the cell and the element, and the ID.
 const CELL_BYTES_MAX: usize = 18;
 
@@ -200,8 +203,8 @@ pub(crate) fn prefix_at(engine: &dyn Engine, range: PrefixRange, offset: u64) ->
     low
 }
 
-/// Estimates the garbage in `range`, in bytes, by circular systematic sampling: it reads [`SAMPLE_COUNT`] pages that
-/// are evenly spaced on disk, starting at an offset that `seed` selects. May block.
+/// Estimates the garbage in `range`, in bytes, by stratified sampling: it divides the range into [`SAMPLE_COUNT`]
+/// parts of equal size on disk, and reads one page of each, at an offset that `seed` selects. May block.
 pub(crate) fn estimate(
     engine: &dyn Engine,
     flush_versions: &Arc<Vec<Version>>,
@@ -209,10 +212,14 @@ pub(crate) fn estimate(
     seed: u64,
 ) -> Result<u64, StorageError> {
     let stride_bytes = disk_bytes(engine, range) / SAMPLE_COUNT;
-    let Some(first_offset) = seed.checked_rem(stride_bytes) else { return Ok(0) };
+    if stride_bytes == 0 {
+        return Ok(0);
+    }
     let mut garbage_bytes = 0;
     for index in 0..SAMPLE_COUNT {
-        let (rows, disk_bytes) = sample(engine, flush_versions, range, first_offset + index * stride_bytes)?;
+        // With the same offset in every part, keys of equal size could all be sampled at the same position.
+        let offset = scale(stride_bytes, seed.wrapping_add(index.wrapping_mul(OFFSET_STEP)), u64::MAX);
+        let (rows, disk_bytes) = sample(engine, flush_versions, range, index * stride_bytes + offset)?;
         garbage_bytes += scale(stride_bytes, rows.garbage_in(disk_bytes), disk_bytes);
     }
     Ok(garbage_bytes)

@@ -36,7 +36,7 @@ impl Store {
     }
 
     /// Estimates how many bytes [`Store::reclaim`] would free in `range`. Reads eight samples of about 128 KiB,
-    /// whose positions depend on `seed`. May block.
+    /// whose positions depend on `seed`, which must be uniformly distributed over all 64 bits. May block.
     pub fn estimate_garbage(&self, range: CompactionRange, seed: u64) -> Result<u64, StorageError> {
         garbage::estimate(self.engine.as_ref(), &self.flush_versions.all(), range.prefixes, seed)
     }
