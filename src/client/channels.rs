@@ -75,8 +75,8 @@ impl<'a> Publisher<'a> {
         };
         // Each worker has its own link to the replica, so the message could overtake the announcement of a local
         // subscription.
-        let has_local_subscribers = !self.shared.pubsub.lock().local_subscribers(kind, channel).is_empty();
-        if has_local_subscribers && self.worker.node().client_worker_count() > 1 {
+        let has_local_subscribers = || !self.shared.pubsub.lock().local_subscribers(kind, channel).is_empty();
+        if self.worker.node().client_worker_count() > 1 && has_local_subscribers() {
             self.shared.queued_subscriptions.wait_for_confirmations(self.worker.node()).await;
         }
         self.confirm().await;
