@@ -1,42 +1,11 @@
 //! Tests that parsing ordinary requests and writing replies allocate no memory, and that a client cannot
 //! cause an allocation merely by announcing a huge argument or a huge number of arguments.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
 use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer};
-
-/// A wrapper around the system allocator that counts the bytes allocated by each thread.
-struct CountingAllocator;
-
-thread_local! {
-    static BYTES: Cell<usize> = const { Cell::new(0) };
-}
-
-// SAFETY: every call goes to the system allocator unchanged. The counter is a thread-local without a
-// destructor, so using it neither allocates nor panics.
-#[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        BYTES.set(BYTES.get() + layout.size());
-        // SAFETY: the caller upholds the contract of `alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the pointer came from `System`.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// The number of bytes that `work` allocates.
 fn bytes_allocated_by(work: impl FnOnce()) -> usize {
-    let before = BYTES.get();
-    work();
-    BYTES.get() - before
+    allocation_counter::measure(work).bytes_total.try_into().unwrap_or(usize::MAX)
 }
 
 /// Parses all of `stream`, and returns the number of requests.
