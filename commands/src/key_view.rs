@@ -312,6 +312,11 @@ impl KeyView {
         stored.version_of(id).is_some() || stored.is_below_watermark(id)
     }
 
+    /// The key's elements, with the changes applied.
+    pub(crate) fn elements(&self) -> &Elements {
+        self.elements.with_changes()
+    }
+
     /// Number of elements of the same kind as `id` that have a lower ID. This is the index that `id` has, or
     /// would have, in [`KeyView::iter`].
     pub fn index_of(&self, id: ElementId) -> usize {

@@ -13,7 +13,9 @@ mod bucket_digests;
 mod chunks;
 mod element;
 mod id;
+mod indexes;
 mod patch;
+mod pending_index;
 mod sequence;
 mod small_bytes;
 mod stream_trim;
@@ -29,12 +31,13 @@ use crate::version::{Hlc, UnixMillis, Version};
 pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
-use element::ScoredMember;
 pub use element::{Element, ScoreIndex, encode_score};
 pub use id::{ElementId, ElementKind};
 pub(crate) use patch::take_content;
 pub use patch::{Patch, PatchedElement};
-use sequence::{Key, Sequence};
+use pending_index::PendingIndex;
+pub use pending_index::{PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, PendingListId};
+use sequence::Sequence;
 pub use stream_trim::{ObservedWrites, RANK_SHIFT, SHARED_RANK, StreamTrim, WriteOrigin};
 use watermarks::TrimWatermark;
 pub use watermarks::{LIST_MIDDLE, ListSide, outer_position};
@@ -57,8 +60,10 @@ pub struct Elements {
     /// The members of a sorted set, ordered by score. This *score index* is built when the set grows large,
     /// or on first use.
     by_score: OnceLock<ScoreIndex>,
+    /// The pending entries of a stream, by consumer. Built under the same conditions as `by_score`.
+    pending: OnceLock<PendingIndex>,
     /// Whether a *bulk load* is in progress, in which many elements are added one after another. If so, the
-    /// score index is not built until the load ends.
+    /// indexes are not built until the load ends.
     is_bulk_loading: bool,
     /// Number of live elements, by kind.
     live_counts: [usize; ElementKind::COUNT],
@@ -96,10 +101,6 @@ impl PartialEq for Elements {
 }
 
 impl Eq for Elements {}
-
-/// A sorted set with at least this many members always has a score index. Commands work on a clone of the
-/// elements, so a smaller set is sorted again by every command that needs its order.
-const SCORE_INDEX_MEMBERS_MIN: usize = 64;
 
 /// How many elements [`Elements::prefetch`] reads.
 const PREFETCH_ELEMENTS_MAX: usize = 8;
@@ -219,14 +220,7 @@ impl Elements {
             self.subtract_from_totals(replaced_element);
         }
         self.add_to_totals(element.id, element.version, &element.content);
-        if element.id.kind != ElementKind::SortedSet {
-            return;
-        }
-        if let Some(by_score) = self.by_score.get_mut() {
-            by_score.insert(element);
-        } else if !self.is_bulk_loading && self.len(ElementKind::SortedSet) >= SCORE_INDEX_MEMBERS_MIN {
-            self.score_index();
-        }
+        self.add_to_index(element);
     }
 
     /// Removes the live element at `id`, if any.
@@ -236,7 +230,7 @@ impl Elements {
         }
     }
 
-    /// Removes `removed_element` from the counts, the digest and the score index.
+    /// Removes `removed_element` from the counts, the digest and the indexes.
     fn subtract_from_totals(&mut self, removed_element: Element) {
         if let Some(count) = self.live_counts.get_mut(removed_element.id.kind as usize) {
             *count -= 1;
@@ -246,11 +240,7 @@ impl Elements {
             hash_element(removed_element.id, removed_element.version).wrapping_neg(),
         );
         self.bytes -= ELEMENT_OVERHEAD_BYTES + removed_element.content.len();
-        if removed_element.id.kind == ElementKind::SortedSet
-            && let Some(by_score) = self.by_score.get_mut()
-        {
-            by_score.remove(removed_element);
-        }
+        self.remove_from_index(removed_element);
     }
 
     /// Adds a new element to the counts and the digest.
@@ -456,11 +446,6 @@ impl Elements {
         element.filter(|element| element.id.kind == kind)
     }
 
-    /// The sorted set member at zero-based `rank`, ordered by score and name.
-    pub fn nth_by_score(&self, rank: usize) -> Option<&Element> {
-        self.score_index().0.nth(rank).map(|ScoredMember(member)| member)
-    }
-
     /// The elements of `kind` in ID order, starting at `rank`.
     pub fn iter(&self, kind: ElementKind, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         let first_rank = self.start_rank(kind).saturating_add(rank);
@@ -470,43 +455,6 @@ impl Elements {
     /// The number of live elements that have the same kind as `id` and sort before it.
     pub fn rank_of(&self, id: ElementId) -> usize {
         self.live.rank(&id) - self.start_rank(id.kind)
-    }
-
-    /// The sorted set members ordered by score and name, starting at `rank`.
-    pub fn members_from_rank(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
-        self.score_index().0.iter_from(rank).map(|ScoredMember(member)| member)
-    }
-
-    fn score_index(&self) -> &ScoreIndex {
-        self.by_score.get_or_init(|| {
-            let mut members = Vec::with_capacity(self.len(ElementKind::SortedSet));
-            let unsorted = self.iter(ElementKind::SortedSet, 0).cloned().map(ScoredMember);
-            members.extend(unsorted.map(|member| (member.interpolation_key(), member)));
-            members.sort_unstable();
-            ScoreIndex(members.into_iter().map(|(_, member)| member).collect())
-        })
-    }
-
-    /// Begins a bulk load: defers building the score index until [`Elements::end_bulk_load`].
-    pub(crate) fn begin_bulk_load(&mut self) {
-        self.is_bulk_loading = true;
-    }
-
-    /// Ends a bulk load, and builds the score index if the sorted set is large.
-    #[must_use]
-    pub(crate) fn end_bulk_load(mut self) -> Elements {
-        if std::mem::take(&mut self.is_bulk_loading)
-            && self.len(ElementKind::SortedSet) >= SCORE_INDEX_MEMBERS_MIN
-        {
-            self.score_index();
-        }
-        self
-    }
-
-    /// The rank of the first sorted set member, in the order of score and name, for which `is_before` returns
-    /// false.
-    pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
-        self.score_index().rank(is_before)
     }
 
     /// All rows, in the form that [`Elements::put`] accepts.

@@ -4,6 +4,8 @@
 //! of a former primary that its successor has never seen. [`super::pending_list`] uses it to recognize stale
 //! pending entries.
 
+use std::ops::RangeInclusive;
+
 use super::id::Id;
 
 /// The maximum number of ranges that a history keeps. Each change of primary starts a new range.
@@ -28,6 +30,14 @@ impl DeliveryHistory {
     /// The rank of the primary whose range contains `id`, if any range does.
     pub(super) fn rank_of(&self, id: Id) -> Option<u8> {
         self.ranges.iter().find(|(_, end_id)| self.start_id < id && id <= *end_id).map(|(rank, _)| *rank)
+    }
+
+    /// The ranges that primaries with another rank than `rank` have delivered.
+    pub(super) fn ranges_of_other_ranks(&self, rank: u8) -> impl Iterator<Item = RangeInclusive<Id>> {
+        let lower_bounds =
+            std::iter::once(self.start_id).chain(self.ranges.iter().map(|(_, end_id)| *end_id));
+        let ranges = lower_bounds.zip(&self.ranges).filter(move |(_, (other_rank, _))| *other_rank != rank);
+        ranges.filter_map(|(lower_bound, (_, end_id))| Some(lower_bound.next()?..=*end_id))
     }
 
     /// Records that the primary with `rank` has delivered `id`, which must exceed [`Self::end_id`].

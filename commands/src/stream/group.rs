@@ -44,7 +44,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write").key_specs(&[keys(2, 0, 1, "RW delete")])
         .events('t', |log| log.updated("xgroup-delconsumer"))
         .arguments("key group consumer").since("5.0.0")
-        .complexity("O(P + M log N) for N entries and P pending entries of the group, of which M belong to the consumer")
+        .complexity("O(M log N) for N entries and the consumer's M pending entries")
         .summary("Drop a consumer from a group, and report how many pending entries were dropped with the consumer"),
     spec::Group::Stream.help("xgroup|help").since("5.0.0"),
 ];
@@ -169,8 +169,8 @@ fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     if group.consumer(key, consumer).is_none() {
         return Ok(Reply::Integer(0));
     }
-    let consumer_pending = group.all_pending(key, Id::ZERO).filter(|pending| pending.consumer == consumer);
-    let consumer_pending: Vec<Id> = consumer_pending.map(|pending| pending.id).collect();
+    let consumer_pending =
+        Vec::from_iter(group.pending_of(key, consumer, Id::ZERO).map(|pending| pending.id));
     for id in &consumer_pending {
         group.acknowledge(key, *id);
     }

@@ -1,14 +1,11 @@
 //! `XINFO` subcommands. In each handler, `args` begins with the key's name.
 
-use std::collections::BTreeMap;
-
 use gyre_protocol::Reply;
 use gyre_storage::ElementKind;
 
 use super::entry::{first_id, to_reply};
 use super::group::no_group_error;
 use super::id::Id;
-use super::pending_list::PendingEntry;
 use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use super::{NO_SUCH_KEY, trim};
 use crate::args::{is_keyword, number, parse_i64};
@@ -25,19 +22,19 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")])
         .lookups(Lookups::FIRST)
         .arguments("key [FULL full:([COUNT count:integer])]").since("5.0.0")
-        .complexity("O(G log N) for G groups and N entries; FULL adds O(P + M) for P pending entries and M entries returned")
+        .complexity("O(G log N) for G groups and N entries; FULL adds O(M log N) for M entries, consumers and pending entries returned")
         .summary("Show a stream's length, last generated ID, and first and last entries; FULL adds entries, groups and consumers"),
     spec::Group::Stream.command("xinfo|groups", 3, Handler::NamedCollection(groups))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")])
         .lookups(Lookups::FIRST)
         .arguments("key").since("5.0.0")
-        .complexity("O(G log N + P) for G groups, N entries and P pending entries")
+        .complexity("O(G log N) for G groups and N entries")
         .summary("Show each group's position, lag, and numbers of consumers and pending entries"),
     spec::Group::Stream.command("xinfo|consumers", 4, Handler::NamedCollection(consumers))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")]).tips(&["nondeterministic_output"])
         .lookups(Lookups::FIRST)
         .arguments("key group").since("5.0.0")
-        .complexity("O(log N + P) for N entries, where P is the number of the group's pending entries plus the number of its consumers")
+        .complexity("O(C log N) for C consumers and N entries")
         .summary("For each consumer in a group, show its number of pending entries and its idle time"),
     spec::Group::Stream.help("xinfo|help").since("5.0.0"),
 ];
@@ -169,9 +166,8 @@ fn stream(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// Describes a group for `XINFO STREAM … FULL`, listing up to `count` of the group's pending entries, and up
 /// to `count` of each consumer's.
 fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> Reply {
-    let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
-    let by_consumer = by_consumer(&pending);
-    let group_entries = pending.iter().take(count).map(|pending| {
+    let pending_counts = group.pending_counts(key);
+    let group_entries = group.all_pending(key, Id::ZERO).take(count).map(|pending| {
         let consumer = Reply::bulk(pending.consumer.as_slice());
         Reply::Array(vec![
             id_reply(pending.id),
@@ -181,8 +177,7 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
         ])
     });
     let consumers = group.consumers(key).into_iter().map(|consumer| {
-        let consumer_pending = by_consumer.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
-        let consumer_entries = consumer_pending.iter().take(count).map(|pending| {
+        let consumer_entries = group.pending_of(key, &consumer.name, Id::ZERO).take(count).map(|pending| {
             Reply::Array(vec![
                 id_reply(pending.id),
                 number(pending.delivered_ms),
@@ -193,7 +188,7 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
             ("name", Reply::bulk(consumer.name.as_slice())),
             ("seen-time", number(consumer.seen_ms)),
             ("active-time", consumer.active_ms.map_or(Reply::Integer(-1), number)),
-            ("pel-count", Reply::count(consumer_pending.len())),
+            ("pel-count", Reply::count(pending_counts.get(&consumer.name[..]).copied().unwrap_or(0))),
             ("pending", Reply::Array(consumer_entries.collect())),
         ])
     });
@@ -202,17 +197,10 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
         ("last-delivered-id", id_reply(group.last_delivered_id)),
         ("entries-read", group.entries_read.map_or(Reply::Null, number)),
         ("lag", stats.lag(group)),
-        ("pel-count", Reply::count(pending.len())),
+        ("pel-count", Reply::count(pending_counts.values().sum())),
         ("pending", Reply::Array(group_entries.collect())),
         ("consumers", Reply::Array(consumers.collect())),
     ])
-}
-
-/// Groups the pending entries by consumer.
-fn by_consumer(pending: &[PendingEntry]) -> BTreeMap<&[u8], Vec<&PendingEntry>> {
-    let mut by_consumer = BTreeMap::<&[u8], Vec<&PendingEntry>>::new();
-    pending.iter().for_each(|pending| by_consumer.entry(&pending.consumer).or_default().push(pending));
-    by_consumer
 }
 
 /// `XINFO GROUPS key`.
@@ -224,8 +212,8 @@ fn groups(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     let groups = Group::all(key).into_iter().map(|group| {
         Reply::map([
             ("name", Reply::bulk(group.name.as_slice())),
-            ("consumers", Reply::count(group.consumers(key).len())),
-            ("pending", Reply::count(group.all_pending(key, Id::ZERO).count())),
+            ("consumers", Reply::count(group.consumer_count(key))),
+            ("pending", Reply::count(group.pending_count(key))),
             ("last-delivered-id", id_reply(group.last_delivered_id)),
             ("entries-read", group.entries_read.map_or(Reply::Null, number)),
             ("lag", stats.lag(&group)),
@@ -241,12 +229,11 @@ fn consumers(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         return Err(NO_SUCH_KEY);
     }
     let group = Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))?;
-    let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
-    let (by_consumer, now) = (by_consumer(&pending), key.now().0);
+    let (pending_counts, now) = (group.pending_counts(key), key.now().0);
     let consumers = group.consumers(key).into_iter().map(|Consumer { name, seen_ms, active_ms }| {
         Reply::map([
             ("name", Reply::bulk(name.as_slice())),
-            ("pending", Reply::count(by_consumer.get(&name[..]).map_or(0, Vec::len))),
+            ("pending", Reply::count(pending_counts.get(&name[..]).copied().unwrap_or(0))),
             ("idle", number(now.saturating_sub(seen_ms))),
             ("inactive", active_ms.map_or(Reply::Integer(-1), |ms| number(now.saturating_sub(ms)))),
         ])

@@ -34,7 +34,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .events('t', |log| log.count_increased("xgroup-createconsumer")).event_count(&super::CONSUMER_COUNT)
         .arguments("GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)")
         .since("5.0.0")
-        .complexity("O(M log N) per stream, for M entries returned and a stream of N entries; rereading adds O(P) for the group's P pending entries")
+        .complexity("O(M log N) per stream, for M entries returned and a stream of N entries")
         .summary("Deliver new entries to one consumer of a group, or reread the entries that the consumer has not acknowledged"),
 ];
 

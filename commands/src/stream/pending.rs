@@ -1,8 +1,6 @@
 //! Commands on the pending entries list (entries delivered but not acknowledged): `XACK`, `XPENDING`,
 //! `XCLAIM`, `XAUTOCLAIM`.
 
-use std::collections::BTreeMap;
-
 use gyre_protocol::Reply;
 use gyre_storage::{Element, parse_integer};
 
@@ -32,7 +30,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .lookups(Lookups::FIRST.only_if(|args| PendingFilter::parse(&Vec::from_iter(args.from(3))).is_ok()))
         .arguments("key group [filters:([IDLE min-idle-time:integer] start end count:integer [consumer])]")
         .since("5.0.0")
-        .complexity("O(log N + P) for N entries and P pending entries examined; the summary form examines all pending entries of the group")
+        .complexity("O(M log N) for N entries and M pending entries examined; the summary form is O(C log N) for C consumers")
         .summary("Summarize or list the entries that were delivered to a group's consumers but not yet acknowledged"),
     spec::Group::Stream.command("xclaim", -6, Handler::NamedCollection(xclaim))
         .flags("write fast").key_specs(&[key("RW update")])
@@ -79,19 +77,20 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         return Ok(summary(key, &find(key, key_name, group)?));
     };
     let group = find(key, key_name, group)?;
-    let matches_filter = |pending: &PendingEntry| {
-        consumer.is_none_or(|consumer| pending.consumer == consumer)
-            && u64::try_from(min_idle_ms).map_or(true, |min_idle_ms| pending.idle_ms(key) >= min_idle_ms)
+    let candidates: Box<dyn Iterator<Item = PendingEntry>> = match consumer {
+        Some(consumer) => Box::new(group.pending_of(key, consumer, start)),
+        None => Box::new(group.all_pending(key, start)),
     };
-    let pending_in_range = group.all_pending(key, start).take_while(|pending| pending.id <= end);
-    let entries = pending_in_range.filter(matches_filter).take(count).map(|pending| {
-        Reply::Array(vec![
-            Reply::Bulk(pending.id.text()),
-            Reply::bulk(pending.consumer.as_slice()),
-            number(pending.idle_ms(key)),
-            number(pending.delivery_count),
-        ])
-    });
+    let is_idle = |pending: &PendingEntry| pending.idle_ms(key) >= u64::try_from(min_idle_ms).unwrap_or(0);
+    let entries =
+        candidates.take_while(|pending| pending.id <= end).filter(is_idle).take(count).map(|pending| {
+            Reply::Array(vec![
+                Reply::Bulk(pending.id.text()),
+                Reply::bulk(pending.consumer.as_slice()),
+                number(pending.idle_ms(key)),
+                number(pending.delivery_count),
+            ])
+        });
     Ok(Reply::Array(entries.collect()))
 }
 
@@ -123,22 +122,18 @@ impl<'a> PendingFilter<'a> {
 /// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number
 /// of pending entries of each consumer.
 fn summary(key: &KeyView, group: &Group) -> Reply {
-    let (mut count, mut id_range, mut by_consumer) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
-    for pending in group.all_pending(key, Id::ZERO) {
-        count += 1;
-        id_range = Some((id_range.map_or(pending.id, |(first, _)| first), pending.id));
-        *by_consumer.entry(pending.consumer).or_default() += 1;
-    }
+    let by_consumer = group.pending_counts(key);
+    let count = by_consumer.values().sum();
     let id = |id: Option<Id>| id.map_or(Reply::Null, |id| Reply::Bulk(id.text()));
     let by_consumer = by_consumer.into_iter().map(|(consumer, consumer_count)| {
-        Reply::Array(vec![Reply::Bulk(consumer), Reply::Bulk(consumer_count.to_string().into_bytes())])
+        Reply::Array(vec![Reply::bulk(consumer), Reply::Bulk(consumer_count.to_string().into_bytes())])
     });
     let by_consumer: Vec<Reply> = by_consumer.collect();
     let by_consumer = if by_consumer.is_empty() { Reply::NullArray } else { Reply::Array(by_consumer) };
     Reply::Array(vec![
         Reply::count(count),
-        id(id_range.map(|id_range| id_range.0)),
-        id(id_range.map(|id_range| id_range.1)),
+        id(group.all_pending(key, Id::ZERO).next().map(|pending| pending.id)),
+        id(group.last_pending_id(key)),
         by_consumer,
     ])
 }

@@ -18,19 +18,24 @@
 //! In section 2, the element ID holds the entry ID as 44 bits of time and 36 bits of sequence number. An
 //! entry ID does not fit if its time is beyond the year 2527, or if its sequence number is 2^36 or more. Such
 //! a *large ID* occurs only if a client has chosen it, and its pending entry is stored in section 3.
+//!
+//! Listings and counts come from an index ([`PendingList`]), which does not know which elements are stale. Such
+//! elements are rare, so [`Group::miscounted`] enumerates them to correct the counts.
 
-use gyre_storage::{Element, ElementId, SHARED_RANK, varint};
+use std::collections::{BTreeMap, BTreeSet};
+
+use gyre_storage::{
+    Element, ElementId, PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, PendingListId, SHARED_RANK,
+    varint,
+};
 
 use super::entry;
 use super::id::Id;
 use super::state::{
-    GROUP_SHIFT, Group, HASHED_PENDING_SECTION, KIND, PENDING_SECTION, RANK_BITS, SECTION_SHIFT,
-    VarintReader, element_id, hash,
+    Group, HASHED_PENDING_SECTION, KIND, PENDING_SECTION, RANK_BITS, SECTION_SHIFT, VarintReader, element_id,
+    hash,
 };
 use crate::KeyView;
-
-const MS_BITS: u32 = 44;
-const SEQUENCE_BITS: u32 = 36;
 
 /// A pending entry: an entry that has been delivered to a consumer, but not yet acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,18 +53,14 @@ pub(super) struct PendingEntry {
 
 impl PendingEntry {
     fn decode(element: &Element) -> PendingEntry {
-        let id = match element.name().first_chunk() {
-            Some(id) => Id(u128::from_be_bytes(*id)),
-            None => {
-                let raw = element.id.raw >> RANK_BITS;
-                let low_bits =
-                    |bits: u32, raw: u128| u64::try_from(raw & ((1 << bits) - 1)).unwrap_or_default();
-                Id::new(low_bits(MS_BITS, raw >> SEQUENCE_BITS), low_bits(SEQUENCE_BITS, raw))
-            }
-        };
         let mut reader = VarintReader(element.value());
-        let (delivered_ms, delivery_count) = (reader.number(), reader.number());
-        PendingEntry { id, element_id: element.id, delivered_ms, delivery_count, consumer: reader.0.to_vec() }
+        PendingEntry {
+            id: Id(element.pending_entry_id()),
+            element_id: element.id,
+            delivered_ms: reader.number(),
+            delivery_count: reader.number(),
+            consumer: element.pending_consumer().to_vec(),
+        }
     }
 
     /// Milliseconds since the last delivery.
@@ -82,8 +83,8 @@ impl Group {
     /// The element ID under which a primary of `rank` stores the pending entry `id`.
     fn pending_element_id(&self, id: Id, rank: u8) -> ElementId {
         let (ms, sequence) = id.parts();
-        if ms >> MS_BITS == 0 && sequence >> SEQUENCE_BITS == 0 {
-            let id = u128::from(ms) << SEQUENCE_BITS | u128::from(sequence);
+        if ms >> PENDING_MS_BITS == 0 && sequence >> PENDING_SEQUENCE_BITS == 0 {
+            let id = u128::from(ms) << PENDING_SEQUENCE_BITS | u128::from(sequence);
             return element_id(self.number, PENDING_SECTION, id, rank);
         }
         element_id(self.number, HASHED_PENDING_SECTION, hash(&id.0.to_be_bytes(), 80), rank)
@@ -186,31 +187,85 @@ impl Group {
         })
     }
 
-    /// Like [`Group::all_pending`], but includes duplicate and stale elements.
-    fn stored_from<'a>(&self, key: &'a KeyView, start_id: Id) -> Box<dyn Iterator<Item = PendingEntry> + 'a> {
-        let is_in_group = |group: u128| move |element: &&Element| element.id.raw >> GROUP_SHIFT == group;
-        let pending_from = |first_element_id: ElementId| {
-            key.iter(KIND, key.index_of(first_element_id))
-                .take_while(is_in_group(self.number))
-                .map(PendingEntry::decode)
+    /// Like [`Group::all_pending`], for the entries of `consumer`.
+    pub(super) fn pending_of(
+        &self,
+        key: &KeyView,
+        consumer: &[u8],
+        start_id: Id,
+    ) -> impl Iterator<Item = PendingEntry> {
+        let list = key.elements().pending_list(PendingListId::of_consumer(self.number, consumer));
+        let entries = list.iter_from(start_id.0).map(PendingEntry::decode);
+        entries.filter(|pending| self.pending(key, pending.id).as_ref() == Some(pending))
+    }
+
+    /// The highest ID of any pending entry.
+    pub(super) fn last_pending_id(&self, key: &KeyView) -> Option<Id> {
+        let last_id = |list: PendingList<'_>| {
+            let mut entries = list.iter_back().map(PendingEntry::decode);
+            entries.find(|pending| !self.is_stale(key, pending)).map(|pending| pending.id)
         };
-        let mut large_id_entries =
-            pending_from(element_id(self.number, HASHED_PENDING_SECTION, 0, 0)).peekable();
-        // Pending entries with large IDs are stored in the order of their hashes. If there are any, all
-        // pending entries must be collected and sorted.
-        if large_id_entries.peek().is_some() {
-            let mut entries: Vec<PendingEntry> =
-                pending_from(element_id(self.number, PENDING_SECTION, 0, 0)).collect();
-            entries.retain(|pending| pending.id >= start_id);
-            entries.sort_by_key(|pending| pending.id);
-            return Box::new(entries.into_iter());
+        key.elements().pending_lists_by_rank(self.number).filter_map(last_id).max()
+    }
+
+    /// The number of pending entries.
+    pub(super) fn pending_count(&self, key: &KeyView) -> usize {
+        let acknowledged = self.miscounted(key).filter(|(_, valid)| valid.is_none());
+        key.elements().pending_count(self.number).saturating_sub(acknowledged.count())
+    }
+
+    /// The number of pending entries of each consumer that has any, by the consumer's name.
+    pub(super) fn pending_counts<'a>(&self, key: &'a KeyView) -> BTreeMap<&'a [u8], usize> {
+        let mut counts = BTreeMap::from_iter(key.elements().pending_counts(self.number));
+        let mut add = |pending: PendingEntry, amount| {
+            if let Some(count) = counts.get_mut(&pending.consumer[..]) {
+                *count = count.saturating_add_signed(amount);
+            }
+        };
+        for (stale, valid) in self.miscounted(key) {
+            add(stale, -1);
+            valid.into_iter().for_each(|valid| add(valid, 1));
         }
-        let (ms, sequence) = start_id.parts();
-        let first_element_id = if ms >> MS_BITS != 0 {
-            element_id(self.number, HASHED_PENDING_SECTION, 0, 0)
-        } else {
-            self.pending_element_id(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
-        };
-        Box::new(pending_from(first_element_id).filter(move |pending| pending.id >= start_id))
+        counts.retain(|_, count| *count > 0);
+        counts
+    }
+
+    /// The stale elements that the index counts, each with the element that is valid for the same entry, if any.
+    fn miscounted(&self, key: &KeyView) -> impl Iterator<Item = (PendingEntry, Option<PendingEntry>)> {
+        let mut ids = BTreeSet::new();
+        for list in key.elements().pending_lists_by_rank(self.number) {
+            let rank = list.iter_from(0).next().and_then(|element| element.id.primary_rank());
+            // Only an element in a range that another primary has delivered can be stale.
+            for range in rank.into_iter().flat_map(|rank| self.delivery_history.ranges_of_other_ranks(rank)) {
+                let elements = list.iter_from(range.start().0);
+                ids.extend(
+                    elements
+                        .map(|element| Id(element.pending_entry_id()))
+                        .take_while(|id| range.contains(id)),
+                );
+            }
+        }
+        let counted = ids.into_iter().filter_map(|id| self.stored_for(key, id).next());
+        counted.filter(|pending| self.is_stale(key, pending)).map(|stale| {
+            let valid = self.pending(key, stale.id);
+            (stale, valid)
+        })
+    }
+
+    /// Like [`Group::all_pending`], but includes duplicate and stale elements.
+    fn stored_from<'a>(
+        &self,
+        key: &'a KeyView,
+        start_id: Id,
+    ) -> impl Iterator<Item = PendingEntry> + use<'a> {
+        let lists = key.elements().pending_lists_by_rank(self.number);
+        let mut lists = Vec::from_iter(lists.map(|list| list.iter_from(start_id.0).peekable()));
+        std::iter::from_fn(move || {
+            let heads = lists.iter_mut().filter_map(|list| Some((list.peek()?.pending_entry_id(), list)));
+            heads.min_by_key(|(id, _)| *id)?.1.next().map(PendingEntry::decode)
+        })
     }
 }
+
+#[cfg(test)]
+mod tests;

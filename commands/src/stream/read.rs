@@ -271,8 +271,7 @@ fn redeliver_pending(
     count: usize,
 ) -> Vec<Reply> {
     let Some(start) = start.next() else { return Vec::new() };
-    let consumer_pending = group.all_pending(key, start).filter(|pending| pending.consumer == consumer);
-    let consumer_pending: Vec<PendingEntry> = consumer_pending.take(count).collect();
+    let consumer_pending: Vec<PendingEntry> = group.pending_of(key, consumer, start).take(count).collect();
     let now = key.now().0;
     let entries = consumer_pending.into_iter().map(|mut pending| {
         let entry = key.get_by_id(entry::element_id(pending.id)).map(fields_reply);

@@ -329,14 +329,19 @@ impl Group {
         key.get_by_id(self.consumer_element_id(name)).map(decode_consumer)
     }
 
+    /// The index of the first element of the group's `section`.
+    fn section_start(&self, key: &KeyView, section: u128) -> usize {
+        key.index_of(element_id(self.number, section, 0, 0))
+    }
+
+    pub(super) fn consumer_count(&self, key: &KeyView) -> usize {
+        self.section_start(key, PENDING_SECTION) - self.section_start(key, CONSUMERS_SECTION)
+    }
+
     /// All consumers, sorted by name.
     pub(super) fn consumers(&self, key: &KeyView) -> Vec<Consumer> {
-        let (first_element_id, end_element_id) = (
-            element_id(self.number, CONSUMERS_SECTION, 0, 0),
-            element_id(self.number, PENDING_SECTION, 0, 0),
-        );
         let elements =
-            key.iter(KIND, key.index_of(first_element_id)).take_while(|element| element.id < end_element_id);
+            key.iter(KIND, self.section_start(key, CONSUMERS_SECTION)).take(self.consumer_count(key));
         let mut consumers: Vec<Consumer> = elements.map(decode_consumer).collect();
         consumers.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         consumers
@@ -365,11 +370,7 @@ fn decode_consumer(element: &Element) -> Consumer {
 
 /// The total number of consumers in all groups.
 pub(super) fn consumer_count(key: &KeyView) -> usize {
-    let is_consumer = |element: &&Element| {
-        let raw = element.id.raw;
-        raw >> SECTION_SHIFT & 3 == CONSUMERS_SECTION && raw >> GROUP_SHIFT != 0
-    };
-    key.iter(KIND, 0).filter(is_consumer).count()
+    Group::all(key).iter().map(|group| group.consumer_count(key)).sum()
 }
 
 /// Returns whether the stream exists. Fails if the key has another type.
