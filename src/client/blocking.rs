@@ -6,14 +6,16 @@
 //!
 //! A blocked client also polls its keys, in case the primary has changed. A poll only reads: a write that
 //! times out has an unknown outcome, which the client would have to be told about even if its keys were empty.
+//! Of the clients that are blocked in the same consumer group, [only one](super::shared::consumer_queues) waits and
+//! polls at a time.
 
 use std::iter::zip;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::select_all;
+use futures_util::future::{OptionFuture, select_all};
 use gyre_commands::environment::{Environment, TryServe, Wait};
 use gyre_commands::error::ErrorCode;
 use gyre_commands::footprint::Footprint;
@@ -26,11 +28,16 @@ use tokio::time::Instant;
 use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::registry::UnblockReason;
 use crate::client::rpc;
+use crate::client::shared::consumer_queues::{ConsumerQueueKey, QueuedConsumer};
 use crate::client::state::{CommandContext, Connection};
 use crate::worker::wait_queues::WaitCondition;
 
 /// The delay before a retry after an error that had no effect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// How often a client that waits behind another consumer checks whether its node is stopping, and whether its user
+/// may still run the command.
+const QUEUED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A timeout of this length or more is treated as unlimited, because adding it to the current time could
 /// overflow.
@@ -111,12 +118,24 @@ pub async fn wait(
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
     let deadline = timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| Instant::now() + timeout);
     let mut unblocked = pin!(block(cx, &connection));
+    // The user's ACL rules may change during the wait.
+    let authorize = || cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error);
     let attempt = async |is_woken: bool| {
-        // The user's ACL rules may have changed during the wait.
-        cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
+        authorize()?;
         if is_woken || poll(cx, target).await { try_once(cx, request, attempt).await } else { Ok(None) }
     };
     let is_ending = || cx.node().is_stopping.load(Ordering::Relaxed) || connection.has_disconnected();
+    let consumer = consumer_queue_key(cx, target).map(|key| cx.shared().consumer_queues.register(key));
+    let mut activation = pin!(OptionFuture::from(consumer.as_ref().map(QueuedConsumer::become_active)));
+    let mut active = activation.as_mut().now_or_never();
+    while active.is_none() && !is_ending() {
+        let wait = tokio::time::timeout(QUEUED_CHECK_INTERVAL, activation.as_mut());
+        let Some(result) = suspend(cx, &connection, unblocked.as_mut(), deadline, wait).await? else {
+            return Ok(None);
+        };
+        active = result.ok();
+        authorize()?;
+    }
     let mut first_conditions = None;
     while !is_ending() {
         let mut conditions = vec![WaitCondition { kind, last_seen_entry: None }; keys.len()];
@@ -150,25 +169,11 @@ pub async fn wait(
         let waits = keys.iter().zip(conditions).map(|(key, condition)| {
             rpc::wait_for_key(cx, cx.db(), key, condition, waiting_since).boxed_local()
         });
-        let wait = async {
-            match deadline {
-                Some(deadline) => tokio::time::timeout_at(deadline, select_all(waits)).await.ok(),
-                None => Some(select_all(waits).await),
-            }
-        };
-        let wake_result = tokio::select! {
-            result = &mut unblocked => result.map(|()| None),
-            woken = wait => Ok(woken),
-        };
-        // As in Redis, the slow log and the latency metrics exclude the time for which a command was blocked.
-        // A blocking command runs alone on its connection, so it is the oldest one.
-        if let Some(command) = connection.session.borrow_mut().pipeline.oldest_command() {
-            command.started_us = cx.worker().now().mono.0;
-        }
+        let woken = suspend(cx, &connection, unblocked.as_mut(), deadline, select_all(waits)).await?;
         // Holding these guards keeps the client's position in every wait queue during the retry. The retry
         // may pop from any of the keys, and a client that began to wait later must not be served before this
         // one.
-        let Some(((is_woken, _guard), _, _other_waits)) = wake_result? else { return Ok(None) };
+        let Some(((is_woken, _guard), _, _other_waits)) = woken else { return Ok(None) };
         if is_ending() {
             break;
         }
@@ -182,6 +187,42 @@ pub async fn wait(
     // would not arrive either. Send no reply, as in Redis: a null would claim that the timeout has passed.
     connection.session.borrow_mut().start_closing();
     Ok(Some(Reply::Multiple(Vec::new())))
+}
+
+/// The queue in which a client waits for `target`, or `None` if the command is not `XREADGROUP`.
+fn consumer_queue_key(cx: &CommandContext, target: Wait<'_>) -> Option<ConsumerQueueKey> {
+    let group = target.group?.to_vec();
+    let streams = target.keys.iter().map(|key| key.to_vec()).collect();
+    Some(ConsumerQueueKey { db: cx.db(), streams, group, levels: cx.levels() })
+}
+
+/// Awaits `wakeup`. Returns `None` if `deadline` passes first, or if `unblocked` (see [`block`]) completes first.
+async fn suspend<T>(
+    cx: &CommandContext,
+    connection: &Connection,
+    unblocked: Pin<&mut impl Future<Output = Result<(), CommandError>>>,
+    deadline: Option<Instant>,
+    wakeup: impl Future<Output = T>,
+) -> Result<Option<T>, CommandError> {
+    let wakeup = async {
+        match deadline {
+            // `timeout_at` prefers a ready future. A client that cannot take the data that wakes it, for example
+            // without a quorum, would therefore never time out.
+            Some(deadline) if deadline <= Instant::now() => None,
+            Some(deadline) => tokio::time::timeout_at(deadline, wakeup).await.ok(),
+            None => Some(wakeup.await),
+        }
+    };
+    let result = tokio::select! {
+        result = unblocked => result.map(|()| None),
+        output = wakeup => Ok(output),
+    };
+    // As in Redis, the slow log and the latency metrics exclude the time for which a command was blocked.
+    // A blocking command runs alone on its connection, so it is the oldest one.
+    if let Some(command) = connection.session.borrow_mut().pipeline.oldest_command() {
+        command.started_us = cx.worker().now().mono.0;
+    }
+    result
 }
 
 /// Whether the `result` of an attempt is sent to the blocked client. If the attempt must be retried later,

@@ -1,5 +1,6 @@
 //! The state that is shared by all client connections of a node, whichever worker serves them.
 
+pub mod consumer_queues;
 pub mod deliveries;
 pub mod monitors;
 pub mod queued_subscriptions;
@@ -20,6 +21,7 @@ use crate::client::metrics::Metrics;
 use crate::client::metrics::rates::RateMeter;
 use crate::client::registry::ClientRegistry;
 use crate::client::script_state::Scripts;
+use crate::client::shared::consumer_queues::ConsumerQueues;
 use crate::client::shared::deliveries::DeliveryQueues;
 use crate::client::shared::monitors::Monitors;
 use crate::client::shared::queued_subscriptions::QueuedSubscriptions;
@@ -37,6 +39,8 @@ pub struct SharedState {
     pub users: Users,
     /// The number of clients that are waiting in a blocking command.
     pub blocked_clients: AtomicUsize,
+    /// The clients that are blocked in `XREADGROUP`.
+    pub consumer_queues: ConsumerQueues,
     /// Limits the number of HTTP connections, which are counted separately from RESP connections.
     pub http_permits: ClientPermits,
     /// The node's memory budget, which limits the combined memory usage of scripts, transactions, large
@@ -88,6 +92,7 @@ impl SharedState {
             users: Users::default(),
             http_permits: ClientPermits::default(),
             blocked_clients: AtomicUsize::new(0),
+            consumer_queues: ConsumerQueues::default(),
             memory_budget: MemoryBudget::new(memory_budget_bytes),
             metrics: Metrics::new(worker_count),
             slowlog: SlowLog::default(),

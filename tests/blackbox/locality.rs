@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::support::cluster::peer_bytes;
 use crate::support::{Client, Cluster, Reply};
 
 const ELEMENT_COUNT: usize = 1_000;
@@ -72,14 +73,6 @@ fn start_filled(node_count: usize) -> Cluster {
         client.run(&format!("SADD numbers {key}"));
     }
     cluster
-}
-
-/// The number of bytes that the nodes of `clients` have sent to their peers.
-fn peer_bytes(clients: &mut [Client]) -> usize {
-    let peers = clients
-        .iter_mut()
-        .flat_map(|client| client.run("GYRE STATUS").field("nodes").unwrap().clone().array());
-    peers.map(|peer| peer.field("sent-bytes").unwrap().clone().integer()).sum::<i64>().try_into().unwrap()
 }
 
 fn lines_of(case: &str, key: usize) -> Vec<String> {

@@ -21,6 +21,7 @@ mod clones;
 mod collections;
 mod compaction;
 mod concurrency;
+mod consumers;
 mod durability;
 mod eviction;
 mod expiry;

@@ -6,16 +6,13 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use crate::support::client::encode;
+use crate::support::client::encode_line;
 use crate::support::node::Node;
 use crate::support::{Client, Cluster, Reply, eventually_equals};
 
 /// The most memory that a node may use in these tests. It is much less than the total size of the replies to
 /// a pipeline.
 const PEAK_BYTES_MAX: u64 = 600 << 20;
-
-fn encode_line(line: &str) -> Vec<u8> {
-    encode(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
-}
 
 #[test]
 fn a_client_may_send_a_whole_pipeline_before_it_reads_any_reply() {
@@ -325,6 +322,33 @@ fn blocked_clients_keep_waiting_while_their_keys_have_no_quorum() {
     for mut consumer in consumers {
         assert!(!consumer.receive().unwrap().array().is_empty());
     }
+}
+
+#[test]
+fn blocked_clients_time_out_although_their_keys_have_data_that_they_cannot_take() {
+    let mut cluster = Cluster::start_with(3, &["--quorum-mode", "strict"]);
+    let (mut producer, mut consumers) = (cluster.client(0), Vec::new());
+    for key in 0..3 {
+        producer.run(&format!("XGROUP CREATE s{key} g 0 MKSTREAM"));
+        for line in [
+            format!("BLPOP l{key} 4"),
+            format!("XREAD BLOCK 4000 STREAMS s{key} 0"),
+            format!("XREADGROUP GROUP g c BLOCK 4000 STREAMS s{key} >"),
+        ] {
+            let mut consumer = cluster.client(0);
+            consumer.send_raw(&encode_line(&line)).unwrap();
+            consumers.push(consumer);
+        }
+    }
+    eventually_equals("the clients block", &"9".to_owned(), || producer.info("clients", "blocked_clients"));
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    producer.run("CONSISTENCY ONE");
+    for line in (0..3).flat_map(|key| [format!("RPUSH l{key} job"), format!("XADD s{key} * job 1")]) {
+        eventually_equals(&line, &false, || matches!(producer.run(&line), Reply::Error(_)));
+    }
+    eventually_equals("the clients time out", &"0".to_owned(), || {
+        producer.info("clients", "blocked_clients")
+    });
 }
 
 #[test]

@@ -220,3 +220,8 @@ pub(crate) fn encode(arguments: &[&[u8]]) -> Vec<u8> {
     }
     bytes
 }
+
+/// Encodes a command whose arguments are separated by spaces.
+pub(crate) fn encode_line(line: &str) -> Vec<u8> {
+    encode(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
+}

@@ -94,3 +94,11 @@ pub(crate) fn seeds(nodes: &[Node]) -> String {
     let seeds = nodes.iter().map(|node| SocketAddr::new(node.host, node.peer_port).to_string());
     seeds.collect::<Vec<_>>().join(",")
 }
+
+/// The number of bytes that the nodes of `clients` have sent to their peers.
+pub(crate) fn peer_bytes(clients: &mut [Client]) -> usize {
+    let peers = clients
+        .iter_mut()
+        .flat_map(|client| client.run("GYRE STATUS").field("nodes").unwrap().clone().array());
+    peers.map(|peer| peer.field("sent-bytes").unwrap().clone().integer()).sum::<i64>().try_into().unwrap()
+}
