@@ -196,6 +196,7 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, NodeError>
     let options = StoreOptions {
         open_sst_files_max: sst_files_max,
         fsync: config.appendfsync,
+        compression: config.compression,
         memtable_bytes: config.memtable_size,
         block_cache_bytes: config.block_cache_size,
         row_cache_bytes: config.row_cache_size,

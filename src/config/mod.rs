@@ -37,7 +37,7 @@ use gyre_cluster::tombstone_gc::GRACE_DEFAULT;
 use gyre_cluster::topology::Endpoint;
 use gyre_cluster::tracking::STALENESS_DEFAULT;
 use gyre_cluster::transition::{REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEFAULT};
-use gyre_storage::FsyncPolicy;
+use gyre_storage::{Compression, FsyncPolicy};
 
 pub use addresses::Addresses;
 pub use error::ConfigError;
@@ -119,6 +119,7 @@ pub struct Config {
     pub databases: usize,
     /// When acknowledged writes are synced to disk.
     pub appendfsync: FsyncPolicy,
+    pub compression: Compression,
     /// Total memory for caches and memtables. `memtable_size`, `block_cache_size` and `row_cache_size` are
     /// derived from it unless set explicitly.
     pub memory: usize,
@@ -260,6 +261,7 @@ impl Default for Config {
             workers: 0,
             databases: 16,
             appendfsync: FsyncPolicy::EverySecond,
+            compression: Compression::default(),
             memory: 0,
             memtable_size: 0,
             block_cache_size: 0,

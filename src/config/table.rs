@@ -7,7 +7,7 @@ use gyre_cluster::gossip::{INTERVAL_MS_MAX, INTERVAL_MS_MIN};
 use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::rmw::STRING_BYTES_MAX;
 use gyre_cluster::topology::Endpoint;
-use gyre_storage::FsyncPolicy;
+use gyre_storage::{Compression, FsyncPolicy};
 
 use super::memory::MEMORY_BYTES_MIN;
 pub use super::setting::Setting;
@@ -127,6 +127,9 @@ pub static SETTINGS: &[Setting] = &[
     plain!("appendfsync" "POLICY" "always, everysec or no" Startup,
         "When writes are synced to disk: always (before the reply), everysec (within a second) or no (left to the OS)",
         appendfsync, show_fsync, fsync),
+    plain!("compression" "ALGORITHM" "lz4 or zstd" Startup,
+        "Compression of the data on disk: lz4 (faster reads) or zstd (less space). Existing files are converted as they are compacted",
+        compression, show_compression, compression),
     // `memory` must precede the sizes derived from it, so that explicit sizes override the derived ones.
     setting!("memory" "SIZE" "a size of at least 32mb, such as 4gb" Startup,
         "Total memory for caches and RocksDB memtables (write buffers); determines the defaults of \
@@ -380,6 +383,20 @@ fn seeds(text: &str) -> Option<Vec<Endpoint>> {
     entries.map(|entry| endpoint(entry, Config::default().peer_port)).collect()
 }
 
+fn show_compression(compression: &Compression) -> String {
+    match compression {
+        Compression::Lz4 => "lz4",
+        Compression::Zstd => "zstd",
+    }
+    .to_string()
+}
+
+fn compression(text: &str) -> Option<Compression> {
+    [Compression::Lz4, Compression::Zstd]
+        .into_iter()
+        .find(|value| show_compression(value).eq_ignore_ascii_case(text))
+}
+
 fn fsync(text: &str) -> Option<FsyncPolicy> {
     match text.to_ascii_lowercase().as_str() {
         "always" => Some(FsyncPolicy::Always),
@@ -428,6 +445,7 @@ mod tests {
         ("workers", "4", ["-1", "1025"]),
         ("databases", "1", ["0", "255"]),
         ("appendfsync", "always", ["sometimes", ""]),
+        ("compression", "zstd", ["gzip", ""]),
         ("memory", "33554432", ["31mb", "x"]),
         ("memtable-size", "1048576", ["1kb", "1tb"]),
         ("block-cache-size", "1048576", ["0", "x"]),

@@ -55,7 +55,7 @@ pub use expiry_log::{ExpiredKey, ExpiryLog};
 pub use hints::{Hint, HintCounts, HintExpiryPass, HintStats};
 pub use key::{KeyRef, Projection, REPEATED_NAME_BYTES_MAX, SLOTS, Slot, repeated_name_bytes};
 pub use key_counts::KeyCount;
-pub use options::{FsyncPolicy, Memtable, StoreOptions};
+pub use options::{Compression, FsyncPolicy, Memtable, StoreOptions};
 pub use purge::GcWatermark;
 pub use record::{
     CounterCell, LiveSibling, Record, RecordBuilder, Register, SiblingCell, SiblingState, ValueView,

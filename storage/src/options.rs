@@ -27,6 +27,17 @@ pub enum Memtable {
     SkipList,
 }
 
+/// The compression algorithm of the last level of SST files, which holds about nine tenths of the data. The other
+/// levels are rewritten often, and always use LZ4.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Compression {
+    /// Decompression is a small part of the cost of a read.
+    #[default]
+    Lz4,
+    /// Takes less space, but decompression is a quarter of the cost of a read that misses the caches.
+    Zstd,
+}
+
 /// Options for opening a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreOptions {
@@ -38,6 +49,8 @@ pub struct StoreOptions {
     pub memtable_bytes: usize,
     /// The memtable implementation.
     pub memtable: Memtable,
+    /// Applies to files that are written from now on. Files with any compression can be read.
+    pub compression: Compression,
     /// Size of the cache for SST file blocks.
     pub block_cache_bytes: usize,
     /// Size of the row cache; 0 disables it. The key filter, a Bloom filter that tells which keys are absent,
@@ -65,6 +78,7 @@ impl StoreOptions {
             fsync: FsyncPolicy::EverySecond,
             memtable_bytes: 64 << 20,
             memtable: Memtable::default(),
+            compression: Compression::default(),
             block_cache_bytes: 128 << 20,
             row_cache_bytes: 384 << 20,
             large_collection_threshold: 4_096,

@@ -30,4 +30,6 @@ mod reclaim;
 mod shutdown;
 mod stress;
 mod sweep;
+#[cfg(feature = "rocksdb")]
+mod table_files;
 mod tree;

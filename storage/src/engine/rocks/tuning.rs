@@ -6,14 +6,15 @@ use std::ffi::CStr;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
-    BlockBasedOptions, Cache, CompactionDecision, DBCompressionType, DBRecoveryMode, Options, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, Cache, CompactionDecision, DBCompressionType, DBRecoveryMode,
+    Options, SliceTransform,
 };
 
 use super::memtable::bucketed_memtable_options;
 use crate::encode::key_prefix_of;
 use crate::family::Family;
 use crate::flush_version::FlushVersions;
-use crate::options::{Memtable, StoreOptions};
+use crate::options::{Compression, Memtable, StoreOptions};
 use crate::superseded::SupersededFilter;
 
 /// Bloom filter bits per key, for a false positive rate of about 0.1%. The rate must be low, because a read
@@ -47,12 +48,6 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
 const BLOCK_BYTES: usize = 8 << 10;
-/// The compression algorithm of each level. Level 0 and the base level (the level into which level 0 is
-/// compacted) use LZ4. If the data set is small, these two levels hold all of it, and every compaction of
-/// level 0 rewrites them, so compression must be fast. The array's last entry applies to all deeper levels,
-/// which use Zstd, because data stays there longer and space matters more than CPU time.
-const COMPRESSION: [DBCompressionType; 3] =
-    [DBCompressionType::Lz4, DBCompressionType::Lz4, DBCompressionType::Zstd];
 /// Each time RocksDB has written this many bytes to a file, it asks the OS to start writing them to disk, so
 /// that a later sync does not have gigabytes to write.
 const SYNC_STEP_BYTES: u64 = 1 << 20;
@@ -65,6 +60,7 @@ pub(super) struct Tuning {
     pub(super) database_options: Options,
     pub(super) memtable_bytes: usize,
     memtable: Memtable,
+    compression: Compression,
     cache: Cache,
     flush_versions: FlushVersions,
 }
@@ -76,6 +72,7 @@ impl Tuning {
             database_options: database_options(options),
             memtable_bytes,
             memtable: options.memtable,
+            compression: options.compression,
             cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0),
             flush_versions,
         }
@@ -137,6 +134,11 @@ impl Tuning {
         table_options.set_block_size(BLOCK_BYTES);
         table_options.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
         table_options.set_whole_key_filtering(false);
+        // On a large store, the indexes and filters do not fit in the block cache. A read then loads one partition
+        // of 4 KiB from each, instead of a megabyte.
+        table_options.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table_options.set_partition_filters(true);
+        table_options.set_pin_top_level_index_and_filter(true);
         table_options.set_cache_index_and_filter_blocks(true);
         table_options.set_cache_index_and_filter_blocks_with_high_priority(true);
         table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
@@ -146,7 +148,11 @@ impl Tuning {
         options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILE_LIMITS[1]);
         options.set_level_zero_stop_writes_trigger(LEVEL0_FILE_LIMITS[2]);
         options.set_level_compaction_dynamic_level_bytes(true);
-        options.set_compression_per_level(&COMPRESSION);
+        options.set_compression_type(DBCompressionType::Lz4);
+        options.set_bottommost_compression_type(match self.compression {
+            Compression::Lz4 => DBCompressionType::Lz4,
+            Compression::Zstd => DBCompressionType::Zstd,
+        });
         options
     }
 }
