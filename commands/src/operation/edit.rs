@@ -292,6 +292,7 @@ mod tests {
         fn edits_of_long_strings_agree_with_a_model(steps in steps()) {
             let (mut model, mut expiry, mut now) = (vec![1; LENGTH], None, NOW);
             let (mut record, bytes_max) = (string(&model, 1), u64::MAX);
+            let mut key_exists = true;
             for (hlc, step) in (2..).zip(steps) {
                 let mut subcommands = Vec::new();
                 let mut grow_to = |end: usize| model.resize(model.len().max(end), 0);
@@ -328,7 +329,7 @@ mod tests {
                     }
                     Step::Expire(ms) => {
                         let at = UnixMillis(now.0 + ms);
-                        expiry = expiry.or((!model.is_empty()).then_some(at)).map(|_| at);
+                        expiry = key_exists.then_some(at);
                         Rmw::Expire { at, condition: ExpireCondition::Always }
                     }
                     Step::Persist => {
@@ -343,14 +344,17 @@ mod tests {
                 };
                 if let Step::Wait(_) = step {
                     if expiry.is_some_and(|at| at <= now) {
-                        (model, expiry) = (Vec::new(), None);
+                        (model, expiry, key_exists) = (Vec::new(), None, false);
                     }
                 } else {
+                    // APPEND creates the key even if the value is empty.
+                    key_exists |= !model.is_empty() || matches!(step, Step::Append(_));
                     record = record_after_at(&record, &rmw, hlc, now).0;
                 }
                 let visible_value = record.view(now).map(|view| view.text().unwrap().into_owned());
                 prop_assert!(visible_value.unwrap_or_default() == model, "after {step:?}");
                 prop_assert_eq!((record.is_live(now), record.expiry(now)), (record.view(now).is_some(), expiry));
+                prop_assert_eq!(record.is_live(now), key_exists);
                 prop_assert!(Record::decode(record.encoded()).unwrap() == record);
                 let text = record.text(now).unwrap_or_default();
                 let (from, to) = (model.len() / 2, model.len().saturating_sub(1).max(model.len() / 2));
