@@ -101,13 +101,17 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
         Arc::new(move || gauges::render_metrics(&node, &shared))
     };
     accept::start(&node, &shared, sockets, &render_metrics)?;
-    let maintenance_thread = {
+    let spawn_maintenance = |name: &str, run: fn(&Node, &AtomicBool)| {
         let (node, should_stop_maintenance) = (Arc::clone(&node), Arc::clone(&should_stop_maintenance));
-        spawn("gyre-sync".into(), move || {
-            maintenance::run(&node, &should_stop_maintenance);
+        spawn(name.into(), move || {
+            run(&node, &should_stop_maintenance);
             Ok(())
-        })?
+        })
     };
+    let maintenance_threads = vec![
+        spawn_maintenance("gyre-sync", maintenance::run)?,
+        spawn_maintenance("gyre-pages", maintenance::run_paging)?,
+    ];
     let reclamation_thread = {
         let node = Arc::clone(&node);
         spawn("gyre-reclaim".into(), move || {
@@ -138,8 +142,8 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     node.on_worker(0, |worker| worker.request_stop());
     join(vec![control_thread]);
     should_stop_maintenance.store(true, Ordering::Release);
-    maintenance_thread.thread().unpark();
-    join(vec![maintenance_thread]);
+    maintenance_threads.iter().for_each(|handle| handle.thread().unpark());
+    join(maintenance_threads);
     if node.must_rejoin.load(Ordering::Acquire) {
         return Ok(ExitReason::MustRejoin);
     }
@@ -199,9 +203,8 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, NodeError>
         compression: config.compression,
         memtable_bytes: config.memtable_size,
         block_cache_bytes: config.block_cache_size,
-        row_cache_bytes: config.row_cache_size,
         hint_bytes_max: config.max_hint_bytes as u64,
-        ..StoreOptions::new(config.dir.join(rejoin::STORE_DIR))
+        ..StoreOptions::new(config.dir.join(rejoin::STORE_DIR)).with_row_cache(config.row_cache_size)
     };
     // Create the data directory so that only its owner can access it. If the directory already exists, its
     // permissions are not changed.

@@ -28,6 +28,9 @@ pub enum CommandError {
 impl CommandError {
     pub(crate) const MALFORMED_REPLY: CommandError =
         CommandError::text("ERR internal error: the key's primary returned a malformed reply");
+    /// The command has failed because this node could not read a page of a large collection.
+    pub const UNREADABLE_PAGE: CommandError =
+        CommandError::text("UNAVAILABLE this node could not read the key from its disk, try again");
     /// `ERR syntax error`.
     pub const SYNTAX: CommandError = CommandError::Text(Cow::Borrowed("ERR syntax error"));
     /// `ERR value is not an integer or out of range`.
@@ -40,6 +43,13 @@ impl CommandError {
 
     pub const fn text(text: &'static str) -> CommandError {
         CommandError::Text(Cow::Borrowed(text))
+    }
+}
+
+/// The only storage errors that reach a command are those of reading a page.
+impl From<gyre_storage::StorageError> for CommandError {
+    fn from(_: gyre_storage::StorageError) -> Self {
+        CommandError::UNREADABLE_PAGE
     }
 }
 
@@ -142,8 +152,8 @@ pub enum Failure {
     /// The node has just started and has not yet compared its clock with its peers' clocks. Nothing was sent.
     #[error("UNAVAILABLE this node has not yet checked its clock against its peers, try again")]
     ClockUnverified,
-    /// The key holds a large collection that is not in memory, and the caller has asked not to wait for such
-    /// a collection to be loaded from disk ([`WholeIfReady`](gyre_storage::Projection::WholeIfReady)).
+    /// The key holds a large collection that is not available quickly, and the caller has asked not to wait for
+    /// it ([`WholeIfReady`](gyre_storage::Projection::WholeIfReady)).
     #[error("ERR the collection is large and not in memory")]
     LargeCollection,
     /// No replica was ready to act as primary for a read-modify-write, because a node has just started or

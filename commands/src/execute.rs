@@ -1,7 +1,12 @@
 //! Dispatches a data command (one that reads or writes keys) to its handler, and performs the reads and
 //! writes that the handler requests on a `Keyspace`.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll};
+
 use gyre_protocol::{Args, ArgsIter, OwnedArgs, Reply};
+use gyre_storage::with_page_reads;
 
 use crate::args::too_many_arguments;
 use crate::collection::single_result;
@@ -19,6 +24,18 @@ use crate::value::value_reply;
 /// # Panics
 /// If the handler is [`Handler::Server`] or [`Handler::Subcommands`].
 pub async fn execute(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -> CommandResult {
+    let mut command = pin!(dispatch(cx, spec, args));
+    let guarded_poll = |task: &mut Context<'_>| {
+        with_page_reads(|| command.as_mut().poll(task)).unwrap_or_else(|_| {
+            // The command may have done only some of its writes.
+            cx.abort_transaction(&CommandError::UNREADABLE_PAGE);
+            Poll::Ready(Err(CommandError::UNREADABLE_PAGE))
+        })
+    };
+    poll_fn(guarded_poll).await
+}
+
+async fn dispatch(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -> CommandResult {
     match spec.handler {
         Handler::Key(plan) => {
             let env = KeyEnv { now: cx.now(), string_bytes_max: cx.string_bytes_max() };

@@ -103,7 +103,7 @@ impl Footprint {
         key: KeyRef<'_>,
         record: &Record,
     ) -> Result<(), CommandError> {
-        let (usage, bytes) = (&mut *self.0.borrow_mut(), record.bytes());
+        let (usage, bytes) = (&mut *self.0.borrow_mut(), record.unpaged_bytes());
         let is_cached = record.elements().is_some() && cx.may_cache(key, usage.cached_bytes + bytes);
         if is_cached {
             usage.cached_bytes += bytes;

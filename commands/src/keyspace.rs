@@ -3,7 +3,7 @@
 
 use futures_util::future::LocalBoxFuture;
 use gyre_protocol::Reply;
-use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
+use gyre_storage::{ElementId, KeyRef, Record, UnixMillis, with_cached_pages, with_page_reads};
 
 use crate::collection::{CollectionCommand, ElementAccess, SEED, single_result};
 use crate::environment::Environment;
@@ -110,7 +110,22 @@ pub trait Keyspace: Environment + Sized {
             }
             result => result?,
         };
-        (command.run)(&mut key_view(&record, self.now(), self.random_seed()), args)
+        let (now, seed) = (self.now(), self.random_seed());
+        let run =
+            move |record: &Record, args: &[&[u8]]| (command.run)(&mut key_view(record, now, seed), args);
+        if let Some(result) = with_cached_pages(|| run(&record, args)) {
+            return result;
+        }
+        // Do not make other clients wait for the disk.
+        let args = Vec::from_iter(args.iter().map(|arg| arg.to_vec()));
+        let run_blocking = move || {
+            let result = with_page_reads(|| run(&record, &Vec::from_iter(args.iter().map(Vec::as_slice))));
+            result.unwrap_or(Err(CommandError::UNREADABLE_PAGE)).unwrap_or_else(Reply::from)
+        };
+        match self.offload(Box::new(run_blocking)).await? {
+            Reply::Error(text) => Err(CommandError::Text(text)),
+            reply => Ok(reply),
+        }
     }
 }
 

@@ -254,13 +254,13 @@ impl<S: Default> Attempt<S> {
         change: impl FnOnce(&mut WriteSet, &WriteSetEnv<'_>) -> R,
     ) -> Option<R> {
         let (write_set, now) = (&mut *self.write_set.borrow_mut(), self.started_at());
-        let old_bytes = write_set.written_bytes();
+        let old_bytes = write_set.memory_bytes();
         let result = host.inspect(|core| {
             let version_after = &|previous| core.new_version_after(now, previous);
             let (actor, writer_id) = (core.actor(), core.writer_id(key));
             change(write_set, &WriteSetEnv { now: now.wall, actor, writer_id, version_after })
         });
-        let charge = host.charge_resize(&self.state, old_bytes, write_set.written_bytes());
+        let charge = host.charge_resize(&self.state, old_bytes, write_set.memory_bytes());
         charge.map(|()| result).map_err(|error| self.exceed_limit(error)).ok()
     }
 

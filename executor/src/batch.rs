@@ -227,7 +227,7 @@ impl<H: Host> Batch<'_, H> {
                 replies.push(reply);
                 now = host.time();
                 is_full = now.mono.since(started_at) > ATTEMPT_DURATION_MAX
-                    || reply_bytes + attempt.write_set.borrow().written_bytes() > ATTEMPT_BYTES_MAX;
+                    || reply_bytes + attempt.write_set.borrow().memory_bytes() > ATTEMPT_BYTES_MAX;
             }
         }
     }

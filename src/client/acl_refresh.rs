@@ -78,6 +78,7 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     let quorum_record =
         worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, READ_LEVEL));
     let Outcome::Record(quorum_record) = quorum_record.await else { return false };
+    let Ok(quorum_record) = quorum_record.into_resident() else { return false };
     let local_copy = users.record();
     let previous_copy = match &local_copy {
         Some(local_copy) => Some(local_copy.clone()),

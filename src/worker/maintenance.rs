@@ -15,6 +15,8 @@ use crate::worker::node::Node;
 /// Interval of the disk space check, and of write-ahead log syncs under `appendfsync everysec`.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
+const PAGING_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Runs the maintenance loop of `node`'s store until `should_stop` is set.
 pub fn run(node: &Node, should_stop: &AtomicBool) {
     while !should_stop.load(Ordering::Acquire) {
@@ -33,6 +35,20 @@ pub fn run(node: &Node, should_stop: &AtomicBool) {
             match disk_space_warning(node) {
                 Some(warning) => tracing::warn!("{warning}"),
                 None => tracing::info!(free = disk.free_bytes, "the disk has enough free space again"),
+            }
+        }
+    }
+}
+
+/// Runs the background work for the paged collections of `node`'s store until `should_stop` is set.
+pub fn run_paging(node: &Node, should_stop: &AtomicBool) {
+    while !should_stop.load(Ordering::Acquire) {
+        match node.store.maintain_pages() {
+            Ok(true) => {}
+            Ok(false) => thread::park_timeout(PAGING_INTERVAL),
+            Err(error) => {
+                log_error(&error, "maintain the pages of large collections");
+                thread::park_timeout(MAINTENANCE_INTERVAL);
             }
         }
     }

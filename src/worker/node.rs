@@ -29,6 +29,7 @@ use crate::tls::TlsState;
 use crate::worker::Worker;
 use crate::worker::activity::Activity;
 use crate::worker::control_plane::ControlPlane;
+use crate::worker::disk::LoadLocks;
 use crate::worker::locks::NodeKeyLocks;
 use crate::worker::mailbox::Mailbox;
 use crate::worker::reclamation::Reclaimer;
@@ -99,9 +100,7 @@ pub struct Node {
     pub wait_queues: WaitQueues,
     /// Serializes the writes of large rows.
     pub large_row_lock: tokio::sync::Mutex<()>,
-    /// Serializes the loads of large collections. If they waited for the store's own lock instead, they would
-    /// occupy all disk threads, and delay the reads of other keys.
-    pub collection_load_lock: tokio::sync::Mutex<()>,
+    pub collection_load_locks: LoadLocks,
     /// Each disk read that the watchdog monitors holds a clone, so the reference count shows whether any does.
     pub slow_reads: Arc<()>,
     /// Each worker's coordinator statistics, as of its last event-loop iteration.
@@ -203,7 +202,7 @@ impl Node {
             locks: NodeKeyLocks::default(),
             wait_queues: WaitQueues::default(),
             large_row_lock: tokio::sync::Mutex::default(),
-            collection_load_lock: tokio::sync::Mutex::default(),
+            collection_load_locks: LoadLocks::default(),
             slow_reads: Arc::default(),
             statistics: mailboxes.iter().map(|_| Mutex::default()).collect(),
             activity: mailboxes.iter().map(|_| Arc::default()).collect(),

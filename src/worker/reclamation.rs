@@ -113,7 +113,7 @@ impl Reclaimer {
             store.reclaim(range, 0, &self.should_stop)?;
             self.status.lock().done_bytes += range.disk_bytes;
         }
-        Ok(())
+        store.compact_pages()
     }
 
     /// Returns whether the pass has examined all ranges.

@@ -353,11 +353,13 @@ impl coordinator::Shell for WorkerShell {
         let is_deferred =
             full_record_request_link(completion).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
         match if is_deferred { Ok(None) } else { try_read(&self.node.store, key) } {
-            Ok(Some(record)) => {
-                self.last_read = LocalReadResult::Bytes(record.assembled_bytes());
+            Ok(Some(record)) if !record.is_paged() || full_record_request_link(completion).is_none() => {
+                let bytes = if record.is_paged() { record.unpaged_bytes() } else { record.assembled_bytes() };
+                self.last_read = LocalReadResult::Bytes(bytes);
                 Some(record)
             }
-            // The read is deferred. That also happens if the store has returned an error: the read is then
+            // The read is deferred. A paged record that a peer has requested is encoded on a disk thread. The read is
+            // also deferred if the store has returned an error: the read is then
             // repeated on a disk thread, which reports the error if it occurs again.
             _ => {
                 self.last_read = LocalReadResult::Deferred;

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::worker::busy::monitored_read;
 use crate::worker::disk::{DISK_THREADS_MAX, blocking, failure_reason};
-use crate::worker::shell::{BatchEntry, DiskRead, ReadKind};
+use crate::worker::shell::{BatchEntry, DiskRead, ReadKind, full_record_request_link};
 use crate::worker::{Tick, Worker, large, maintenance};
 
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
@@ -251,10 +251,13 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
                             ReadKind::OwnCells => store.read_even_if_incomplete(read.key.key()),
                         };
                         let record = ok_or_log(record, "read from disk");
-                        bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
+                        bytes += record.iter().flatten().map(Record::unpaged_bytes).sum::<usize>();
                         record
                     }
                 };
+                // Encoding a paged record for a peer takes as long as loading it.
+                let is_for_peer = full_record_request_link(read.completion).is_some();
+                let record = record.map(|record| record.filter(|record| !(is_for_peer && record.is_paged())));
                 found.extend(reads.next().map(|read| (read, record)));
             }
             (found, started.elapsed(), reads)
@@ -279,24 +282,24 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
     }
 }
 
-/// Reads a large collection that is not in memory. If the requester does not want to wait for the collection
-/// to be loaded ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is large,
-/// and receives no record. The collection is still loaded for later reads, provided that it fits in the row
-/// cache.
+/// Reads a large collection that is not available quickly. If its pages have yet to be built, and the requester does
+/// not want to wait for that ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is
+/// large, and receives no record.
 async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }: DiskRead) {
-    if key.key().projection == Projection::WholeIfReady {
-        let store = Arc::clone(&worker.node().store);
-        worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, completion));
-        ok_or_log(blocking(move || store.warm_cache(key.key())).await, "load a large collection");
-        return;
+    if key.key().projection == Projection::WholeIfReady && worker.node().store.needs_full_scan(key.key()) {
+        return worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, completion));
     }
     let load = match ReadKind::of(completion) {
-        ReadKind::Record | ReadKind::Versions => Store::read,
+        ReadKind::Record | ReadKind::Versions => Store::load,
         ReadKind::OwnCells => Store::load_even_if_incomplete,
     };
+    let encode = if full_record_request_link(completion).is_some() { Record::with_encoding } else { Ok };
     let read = async {
-        let _guard = worker.node().collection_load_lock.lock().await;
-        monitored_read(&worker, move |store| ok_or_log(load(store, key.key()), "read from disk")).await
+        let _guard = worker.node().collection_load_locks.lock(key.key().hash64()).await;
+        monitored_read(&worker, move |store| {
+            ok_or_log(load(store, key.key()).and_then(encode), "read from disk")
+        })
+        .await
     };
     let record = large::with_progress_reports(&worker, completion, || true, read).await;
     worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, completion, record));

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use gyre_storage::{ElementKind, Hlc, KeyRef, Record, Store, UnixMillis};
+use gyre_storage::{ElementKind, Hlc, KeyRef, Record, Store, UnixMillis, with_page_reads};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -42,10 +42,12 @@ impl WaitCondition {
     }
 }
 
-/// Identifies a stream's newest entry by the timestamp in its version. Returns 0 if the stream is empty.
+/// Identifies a stream's newest entry by the timestamp in its version. Returns 0 if the stream is empty, or if the
+/// entry cannot be read.
 pub fn newest_entry(record: &Record) -> u64 {
     let newest = record.elements().and_then(|elements| {
-        elements.nth(ElementKind::StreamEntry, elements.len(ElementKind::StreamEntry).checked_sub(1)?)
+        let rank = elements.len(ElementKind::StreamEntry).checked_sub(1)?;
+        with_page_reads(|| elements.nth(ElementKind::StreamEntry, rank)).ok()?
     });
     newest.map_or(0, |entry| entry.version.hlc.0)
 }

@@ -15,6 +15,7 @@
 //! storage engine to which the batch is written, normally RocksDB.
 
 mod operations;
+mod staged_row;
 
 use std::fmt;
 use std::ops::Range;
@@ -33,6 +34,8 @@ use crate::version::{Hlc, Version};
 use crate::wire::put_length_prefixed;
 
 pub(crate) use operations::operations;
+pub(crate) use staged_row::ParsedRow;
+use staged_row::StagedRow;
 
 /// Maximum capacity, in bytes, that each buffer retains when the batch is cleared.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
@@ -68,19 +71,6 @@ pub(crate) struct StagedHint {
     pub(crate) key_len: usize,
     /// The timestamp of the write that the node `target` missed.
     pub(crate) missed_timestamp: Hlc,
-}
-
-/// An encoded row of a batch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StagedRow<'a> {
-    /// Hash of the row's key.
-    pub(crate) hash: u64,
-    /// The cache state recorded by [`RowCache::begin`].
-    pub(crate) lease: WriteLease,
-    /// The encoded row key.
-    pub(crate) key: &'a [u8],
-    /// The encoded row value.
-    pub(crate) value: &'a [u8],
 }
 
 /// Rows to commit atomically. Each worker owns one batch and reuses it in every event-loop iteration.

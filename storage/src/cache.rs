@@ -49,22 +49,19 @@ mod elements;
 mod entry;
 mod group;
 mod key_filter;
-mod loading;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as TableEntry;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::committer::Committer;
-use self::entry::{Entry, encode_row, merge_into, put_entry_key};
+use self::entry::{Entry, encode_row, is_too_large, merge_into, put_entry_key};
 use self::group::{GROUPS_PER_STRIPE, Group, GroupLocation, STRIPES};
 use self::key_filter::KeyFilter;
 pub(crate) use self::key_filter::SavedKeyFilter;
-use self::loading::CurrentLoad;
-use crate::elements::ElementKind;
 use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
 use crate::record::{Collection, Record, RecordBuilder};
@@ -76,9 +73,14 @@ use crate::visibility::Visibility;
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// An entry may use at most the stripe's budget divided by this number.
 const ENTRY_BUDGET_DIVISOR: usize = 8;
-/// The elements of collections have a separate budget. It is the cache's main budget multiplied by this
-/// factor.
-const ELEMENTS_BUDGET_FACTOR: usize = 1;
+/// The elements of collections may use the cache's budget divided by this number.
+const ELEMENTS_BUDGET_DIVISOR: usize = 2;
+
+/// The stripes' budgets are adjusted in steps of the cache's budget divided by this number. They always keep
+/// [`BUDGET_STEPS_MIN`] steps.
+const BUDGET_STEPS: usize = 64;
+const BUDGET_STEPS_MIN: usize = 8;
+
 /// The size of the Bloom filter is the cache's budget divided by this number.
 const KEY_FILTER_DIVISOR: usize = 32;
 
@@ -95,10 +97,9 @@ pub(crate) struct RowCache {
     absent_lookups: AtomicU64,
     /// Total bytes of elements in all stripes.
     elements_bytes: AtomicUsize,
-    elements_bytes_max: usize,
-    current_load: CurrentLoad,
-    /// Whether a large collection is being loaded.
-    is_loading: AtomicBool,
+    bytes_max: usize,
+    /// The part of the budget that collections use, in [`BUDGET_STEPS`].
+    lent_steps: AtomicUsize,
 }
 
 /// The state of the cache when a row's commit began.
@@ -132,7 +133,12 @@ pub(crate) struct FillLease {
 struct Stripe {
     table: HashTable<Entry>,
     bytes: usize,
+    /// The stripe's share of the cache's budget.
     bytes_max: usize,
+    /// The part of `bytes_max` that collections use instead.
+    lent_bytes: usize,
+    /// See [`RowCache::new`].
+    collection_bytes_max: usize,
     /// Total size of the collection elements in this stripe. It is not included in `bytes`, because a single
     /// collection may exceed a stripe's budget.
     elements_bytes: usize,
@@ -144,9 +150,12 @@ struct Stripe {
 
 #[expect(clippy::indexing_slicing, reason = "the indexes of a GroupLocation are always in range")]
 impl RowCache {
-    /// Creates a cache of about `bytes_max` bytes for a store that has no version above `initial_mark`.
-    pub(crate) fn new(bytes_max: usize, initial_mark: Version) -> RowCache {
-        let new_stripe = || Mutex::new(Stripe { bytes_max: bytes_max / STRIPES, ..Stripe::default() });
+    /// Creates a cache of about `bytes_max` bytes for a store that has no version above `initial_mark`. A
+    /// collection is evicted when it outgrows `collection_bytes_max`.
+    pub(crate) fn new(bytes_max: usize, collection_bytes_max: usize, initial_mark: Version) -> RowCache {
+        let new_stripe = || {
+            Mutex::new(Stripe { bytes_max: bytes_max / STRIPES, collection_bytes_max, ..Stripe::default() })
+        };
         RowCache {
             stripes: std::iter::repeat_with(new_stripe).take(STRIPES).collect(),
             groups: std::iter::repeat_with(|| Group::new(initial_mark))
@@ -155,9 +164,8 @@ impl RowCache {
             key_filter: KeyFilter::new(bytes_max / KEY_FILTER_DIVISOR),
             absent_lookups: AtomicU64::default(),
             elements_bytes: AtomicUsize::default(),
-            elements_bytes_max: bytes_max * ELEMENTS_BUDGET_FACTOR,
-            current_load: CurrentLoad::default(),
-            is_loading: AtomicBool::default(),
+            bytes_max,
+            lent_steps: AtomicUsize::default(),
         }
     }
 
@@ -267,13 +275,6 @@ impl RowCache {
         Committer::new(self)
     }
 
-    /// If a large collection is being loaded, passes the committed `row` to that load (see [`loading`]).
-    fn forward_to_load(&self, hash: u64, row: &Row<'_>) {
-        if self.is_loading.load(Ordering::Relaxed) {
-            self.current_load.buffer_row(hash, row);
-        }
-    }
-
     /// Ends the commit of a row that was registered with [`RowCache::begin`] but was not written.
     pub(crate) fn abandon(&self, hash: u64) {
         let location = GroupLocation::of(hash);
@@ -335,7 +336,6 @@ impl RowCache {
     pub(crate) fn finish_sweep(&self, hash: u64, tombstone: &Row<'_>) -> bool {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
-        self.cancel_loading(hash);
         self.groups[location.group].rows_finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.apply_sweep(hash, tombstone))
     }
@@ -344,15 +344,25 @@ impl RowCache {
     pub(crate) fn finish_deletion(&self, hash: u64, key: KeyRef<'_>) {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
-        self.cancel_loading(hash);
         self.groups[location.group].rows_finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, key));
     }
 
-    /// The size in bytes up to which a collection is worth loading into the cache for later reads. It is less
-    /// than the budget for elements, so that the collection can grow after it is loaded.
-    pub(crate) fn loadable_bytes_max(&self) -> usize {
-        self.elements_bytes_max / 4 * 3
+    /// Deducts the elements of the cached collections and `other_bytes` from the budget of the stripes, and evicts
+    /// entries accordingly. Call it several times per second.
+    pub(crate) fn share_budget_with(&self, other_bytes: usize) {
+        let used_bytes = self.elements_bytes.load(Ordering::Relaxed).saturating_add(other_bytes);
+        let lent_steps =
+            used_bytes.div_ceil((self.bytes_max / BUDGET_STEPS).max(1)).min(BUDGET_STEPS - BUDGET_STEPS_MIN);
+        if self.lent_steps.swap(lent_steps, Ordering::Relaxed) == lent_steps {
+            return;
+        }
+        for stripe in &self.stripes {
+            self.with_element_accounting(&mut stripe.lock(), |stripe| {
+                stripe.lent_bytes = stripe.bytes_max / BUDGET_STEPS * lent_steps;
+                stripe.evict();
+            });
+        }
     }
 
     /// Runs `work` on a stripe and updates the cache's total size of elements. If the total exceeds its
@@ -367,7 +377,8 @@ impl RowCache {
         let total =
             self.elements_bytes.fetch_add(stripe.elements_bytes.wrapping_sub(before), Ordering::Relaxed);
         let total = total.wrapping_add(stripe.elements_bytes.wrapping_sub(before));
-        if total > self.elements_bytes_max && stripe.elements_bytes > self.elements_bytes_max / STRIPES {
+        let elements_bytes_max = self.bytes_max / ELEMENTS_BUDGET_DIVISOR;
+        if total > elements_bytes_max && stripe.elements_bytes > elements_bytes_max / STRIPES {
             let before = stripe.elements_bytes;
             stripe.evict_collections();
             self.elements_bytes.fetch_sub(before - stripe.elements_bytes, Ordering::Relaxed);
@@ -418,14 +429,7 @@ impl Stripe {
             let transition = elements::merge(entry, row, visibility);
             let bytes_after = entry.elements_bytes();
             self.elements_bytes = self.elements_bytes - bytes_before + bytes_after;
-            // Evict a hash, set or sorted set that has just outgrown the cache's whole budget for elements,
-            // even if it is used frequently. The elements of those types can be read from the engine
-            // individually, by name. A command that needs all elements loads the collection again despite the
-            // budget, and the collection then stays cached while it is in use.
-            let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
-            if (bytes_before..bytes_after).contains(&(self.bytes_max * STRIPES * ELEMENTS_BUDGET_FACTOR))
-                && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))
-            {
+            if is_too_large(entry.collection.as_deref(), self.collection_bytes_max) {
                 self.remove(hash, row.key);
             }
             return Some(transition);
@@ -467,6 +471,9 @@ impl Stripe {
         bytes: &[u8],
         collection: Option<Arc<Collection>>,
     ) {
+        if is_too_large(collection.as_deref(), self.collection_bytes_max) {
+            return;
+        }
         let entry_bytes = bytes.len() + ENTRY_OVERHEAD_BYTES;
         let Ok(record_offset) = u32::try_from(1 + key.key.len()) else { return };
         if let TableEntry::Vacant(vacant) =
@@ -526,7 +533,7 @@ impl Stripe {
     /// CLOCK eviction: removes entries that were not looked up since the hand last passed, until the stripe
     /// is within its budget.
     fn evict(&mut self) {
-        while self.bytes > self.bytes_max {
+        while self.bytes > self.bytes_max - self.lent_bytes {
             self.hand = if self.hand + 1 < self.table.num_buckets() { self.hand + 1 } else { 0 };
             match self.table.get_bucket_mut(self.hand) {
                 Some(entry) if entry.is_visited => entry.is_visited = false,

@@ -14,6 +14,8 @@ mod chunks;
 mod element;
 mod id;
 mod indexes;
+mod page;
+mod paged;
 mod patch;
 mod pending_index;
 mod sequence;
@@ -32,11 +34,14 @@ pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
 pub use element::{Element, ScoreIndex, encode_score};
+pub(crate) use element::{put_element_row, read_element_row};
 pub use id::{ElementId, ElementKind};
-pub(crate) use patch::take_content;
+pub(crate) use page::{Page, PageId, PageSink, PageSource};
+pub use page::{with_cached_pages, with_page_reads};
 pub use patch::{Patch, PatchedElement};
 use pending_index::PendingIndex;
 pub use pending_index::{PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, PendingListId};
+pub(crate) use sequence::NODE_ENTRIES_MAX;
 use sequence::Sequence;
 pub use stream_trim::{ObservedWrites, RANK_SHIFT, SHARED_RANK, StreamTrim, WriteOrigin};
 use watermarks::TrimWatermark;
@@ -73,6 +78,9 @@ pub struct Elements {
     /// The version and content of the *expiry row*, which sets or removes the key's expiry. That row
     /// overrides the expiry in the register row.
     expiry_override: Option<(Version, Option<StoredExpiry>)>,
+    /// The version of the [`ElementId::REWRITTEN`] marker, or zero. Deciding whether a key exists needs the
+    /// marker, and must not read a page.
+    rewrite_marker: Version,
     /// Sum of the hashes of the live elements.
     hash_sum: u64,
     /// The part of `hash_sum` that belongs to a stream's consumer groups.
@@ -240,6 +248,9 @@ impl Elements {
             hash_element(removed_element.id, removed_element.version).wrapping_neg(),
         );
         self.bytes -= ELEMENT_OVERHEAD_BYTES + removed_element.content.len();
+        if removed_element.id == ElementId::REWRITTEN {
+            self.rewrite_marker = Version::ZERO;
+        }
         self.remove_from_index(removed_element);
     }
 
@@ -250,6 +261,9 @@ impl Elements {
         }
         self.add_hash(id, hash_element(id, version));
         self.bytes += ELEMENT_OVERHEAD_BYTES + content.len();
+        if id == ElementId::REWRITTEN {
+            self.rewrite_marker = version;
+        }
     }
 
     fn add_hash(&mut self, id: ElementId, hash: u64) {
@@ -313,7 +327,15 @@ impl Elements {
         for (id, version, content) in self.metadata_rows() {
             projection.put(id, version, content);
         }
-        for id in ids.chain([ElementId::REWRITTEN]) {
+        if let Some(version) = self.rewrite_version() {
+            projection.overwrite(
+                ElementId::REWRITTEN,
+                version,
+                Some(&Element::new(ElementId::REWRITTEN, version, b"", b"")),
+            );
+            omitted_counts[ElementKind::Chunk as usize] -= 1;
+        }
+        for id in ids {
             match self.get(id) {
                 Some(element) if projection.put(id, element.version, Some(&element.content)) => {
                     if let Some(count) = omitted_counts.get_mut(id.kind as usize) {

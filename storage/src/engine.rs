@@ -89,6 +89,9 @@ pub(crate) trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// Like [`Engine::wait_for_flush_backlog`], for a writer of [`Family::Pages`].
+    fn throttle_page_writes(&self) {}
+
     /// Walks the rows of one Redis key: the entries of [`Family::Rows`] whose engine keys begin with
     /// `key_prefix`.
     fn walk_key(
@@ -159,6 +162,11 @@ pub(crate) trait Engine: Send + Sync {
 
     /// Flushes the rows' memtables and compacts at least the rows in `range`, dropping superseded rows.
     fn compact(&self, range: PrefixRange) -> Result<(), StorageError>;
+
+    /// Compacts all entries of `family`.
+    fn compact_family(&self, _family: Family) -> Result<(), StorageError> {
+        Ok(())
+    }
 
     /// Writes the memtables of all column families to files.
     fn flush_memtables(&self) -> Result<(), StorageError> {

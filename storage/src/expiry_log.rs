@@ -13,8 +13,7 @@ use parking_lot::Mutex;
 
 use crate::key::KeyRef;
 use crate::record::EffectiveExpiry;
-use crate::row::Row;
-use crate::version::UnixMillis;
+use crate::version::{UnixMillis, Version};
 
 /// The memory limit for overwritten keys that have not been taken from the log. Further keys are dropped.
 const OVERWRITTEN_BYTES_MAX: usize = 32 << 20;
@@ -72,16 +71,16 @@ impl ExpiryLog {
         std::mem::take(&mut state.overwritten)
     }
 
-    /// Logs the key of `row` if its `previous` expiry had passed when `row` was written. Takes no lock
+    /// Logs `key` if its `previous` expiry had passed when it was written with `version`. Takes no lock
     /// otherwise.
-    pub(crate) fn record_write(&self, row: &Row<'_>, previous: EffectiveExpiry) {
+    pub(crate) fn record_write(&self, key: KeyRef<'_>, version: Version, previous: EffectiveExpiry) {
         if let Some(expiry_ms) = previous.expires_at()
-            && expiry_ms <= row.version.hlc.millis()
+            && expiry_ms <= version.hlc.millis()
             && expiry_ms > self.watermark_ms.load(Ordering::Relaxed)
         {
             let mut state = self.state.lock();
             if state.overwritten_bytes < OVERWRITTEN_BYTES_MAX {
-                let (db, key) = (row.key.db, row.key.key.to_vec());
+                let (db, key) = (key.db, key.key.to_vec());
                 state.overwritten_bytes += size_of::<ExpiredKey>() + key.len();
                 state.overwritten.push(ExpiredKey { expiry: UnixMillis(expiry_ms), db, key });
             }

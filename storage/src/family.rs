@@ -18,10 +18,12 @@ pub(crate) enum Family {
     Dirty = 5,
     /// The transaction log: the intents and votes of unfinished transactions and compare-and-sets.
     Transactions = 6,
+    /// The derived data of [paged collections](crate::paged).
+    Pages = 7,
 }
 
 impl Family {
-    pub(crate) const ALL: [Family; 7] = [
+    pub(crate) const ALL: [Family; 8] = [
         Family::Rows,
         Family::Expiry,
         Family::Meta,
@@ -29,6 +31,7 @@ impl Family {
         Family::Tree,
         Family::Dirty,
         Family::Transactions,
+        Family::Pages,
     ];
 
     /// The column family's name.
@@ -42,6 +45,7 @@ impl Family {
             Family::Tree => "tree",
             Family::Dirty => "dirty",
             Family::Transactions => "transactions",
+            Family::Pages => "pages",
         }
     }
 }

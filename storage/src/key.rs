@@ -28,8 +28,8 @@ pub enum Projection<'a> {
     /// The whole record, however long it takes to load a large collection.
     #[default]
     Whole,
-    /// The whole record, but only if it is available quickly. If the key is a large collection that must
-    /// first be loaded from disk, the read instead reports that the record is not ready. The caller may then
+    /// The whole record, but only if it is available quickly. If the key is a large collection whose
+    /// pages have yet to be built, the read instead reports that the record is not ready. The caller may then
     /// request only the elements that it needs.
     WholeIfReady,
     /// Only the elements with these [encoded IDs](crate::ElementId::put). For each [kind of
@@ -41,6 +41,11 @@ pub enum Projection<'a> {
 impl Projection<'_> {
     /// No elements: only the key's existence, type and expiry.
     pub const NO_ELEMENTS: Projection<'static> = Projection::Elements(&[]);
+
+    /// Whether this is [`Projection::Elements`].
+    pub(crate) fn names_elements(self) -> bool {
+        matches!(self, Projection::Elements(_))
+    }
 }
 
 /// A key with its database and its ring position, which is computed only once, when the node receives the

@@ -20,6 +20,7 @@ mod incomplete;
 pub mod key;
 mod key_counts;
 mod options;
+mod paged;
 mod purge;
 mod read;
 pub mod record;
@@ -45,7 +46,7 @@ pub use elements::{
     BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, Element, ElementId,
     ElementKind, Elements, LIST_MIDDLE, ListSide, ObservedWrites, PENDING_MS_BITS, PENDING_SEQUENCE_BITS,
     Patch, PatchedElement, PendingList, PendingListId, RANK_SHIFT, SHARED_RANK, ScoreIndex, StreamTrim,
-    WriteOrigin, encode_score, outer_position,
+    WriteOrigin, encode_score, outer_position, with_cached_pages, with_page_reads,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
@@ -64,7 +65,7 @@ pub use record::{
 pub use row::{ACTOR_ROTATION_STEP, Body, Cell, EMBSTR_BYTES_MAX, Row, StringEncoding, is_same_process};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRange, SlotSet};
-pub use stats::{CorruptionStats, EngineStats, StoreStats};
+pub use stats::{CorruptionStats, EngineStats, PageStats, StoreStats};
 pub use store::{
     Checkpoint, CompactionRange, ElementsPage, EvictionSample, FORMAT, HiddenRowQuery, MeasureRequest,
     MeasuredPage, PREFETCH_KEYS_MAX, PurgeStep, Store, SweepPass, SweepStep,

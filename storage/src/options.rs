@@ -2,6 +2,11 @@
 
 use std::path::PathBuf;
 
+use crate::elements::{ELEMENT_OVERHEAD_BYTES, NODE_ENTRIES_MAX};
+
+const LARGE_COLLECTION_THRESHOLD: usize = 4_096;
+const COLLECTION_BYTES_MAX: usize = 32 << 20;
+
 /// Determines when commits are synced to stable storage. Corresponds to Redis's `appendfsync` setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FsyncPolicy {
@@ -53,14 +58,21 @@ pub struct StoreOptions {
     pub compression: Compression,
     /// Size of the cache for SST file blocks.
     pub block_cache_bytes: usize,
-    /// Size of the row cache; 0 disables it. The key filter, a Bloom filter that tells which keys are absent,
-    /// is allocated in addition to the row cache, and is 1/32 of the cache's size.
+    /// Size of the row cache; 0 disables it. The memory of paged collections is deducted from this size. The key
+    /// filter, a Bloom filter that tells which keys are absent, is allocated in addition to the row cache, and is
+    /// 1/32 of the cache's size.
     pub row_cache_bytes: usize,
-    /// A collection is *large* if it has more elements than this, including tombstones. Loading a large
-    /// collection from disk is slow. So if such a collection is not cached, a read with
-    /// [`crate::Projection::WholeIfReady`] does not wait for it to load, and instead reports that the record
-    /// is not ready.
+    /// Size of the cache for the pages of paged collections. Their modified pages take up to half as much again.
+    pub page_cache_bytes: usize,
+    /// Maximum number of elements or children in a page, from 2 to 63.
+    pub page_entries_max: usize,
+    /// A collection is *large* if it has more elements than this, including tombstones, or if it exceeds
+    /// `collection_bytes_max`. A large collection that is not in the row cache is paged: the store reads only the
+    /// parts of it that are accessed.
     pub large_collection_threshold: usize,
+    /// The size at which a collection leaves the row cache. Building its pages then takes about a second for every
+    /// 50 MB.
+    pub collection_bytes_max: usize,
     /// Approximate limit on the total size of hints. Beyond the limit, new hints are dropped, and their slots
     /// are marked for repair.
     pub hint_bytes_max: u64,
@@ -81,10 +93,46 @@ impl StoreOptions {
             compression: Compression::default(),
             block_cache_bytes: 128 << 20,
             row_cache_bytes: 384 << 20,
-            large_collection_threshold: 4_096,
+            page_cache_bytes: 96 << 20,
+            page_entries_max: NODE_ENTRIES_MAX,
+            large_collection_threshold: LARGE_COLLECTION_THRESHOLD,
+            collection_bytes_max: COLLECTION_BYTES_MAX,
             hint_bytes_max: 256 << 20,
             open_sst_files_max: 4_096,
             background_jobs: 2,
         }
+    }
+
+    /// Sets the size of the row cache, and the options of paged collections that suit it.
+    #[must_use]
+    pub fn with_row_cache(self, bytes: usize) -> StoreOptions {
+        let collection_bytes_max = (bytes / 16).min(COLLECTION_BYTES_MAX);
+        StoreOptions {
+            row_cache_bytes: bytes,
+            page_cache_bytes: bytes / 4,
+            // A tiny cache must still hold a few dozen pages.
+            page_entries_max: (bytes >> 14).clamp(4, NODE_ENTRIES_MAX),
+            large_collection_threshold: (collection_bytes_max / ELEMENT_OVERHEAD_BYTES)
+                .min(LARGE_COLLECTION_THRESHOLD),
+            collection_bytes_max,
+            ..self
+        }
+    }
+}
+
+/// The limits beyond which a collection is [large](StoreOptions::large_collection_threshold).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CollectionLimits {
+    pub(crate) elements_max: usize,
+    pub(crate) bytes_max: usize,
+}
+
+impl CollectionLimits {
+    /// A collection with at most this many elements gains nothing from pages, however long the elements are.
+    const FEW_ELEMENTS: usize = 16;
+
+    pub(crate) fn is_exceeded_by(self, element_count: usize, bytes: usize) -> bool {
+        element_count > self.elements_max
+            || element_count > CollectionLimits::FEW_ELEMENTS && bytes > self.bytes_max
     }
 }

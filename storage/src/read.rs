@@ -17,6 +17,7 @@ use crate::encode::{RowKey, RowValue, decode_row_key, decode_row_value, put_key}
 use crate::engine::{Advance, Engine, Tier, WalkResult};
 use crate::error::StorageError;
 use crate::key::KeyRef;
+use crate::options::CollectionLimits;
 use crate::record::{Collection, CounterCell, Record, RecordBuilder, Register};
 use crate::row::{Body, Cell};
 use crate::version::Version;
@@ -42,8 +43,8 @@ pub(crate) enum IncludeStrings {
     All,
 }
 
-/// Reads `key` from the engine. Returns `None` if the key has more than `elements_max` elements, including
-/// tombstones. A [`Tier::Memory`] read, which must be fast, also returns `None` if it would need disk I/O or
+/// Reads `key` from the engine. Returns `None` if the key's elements, including tombstones, exceed
+/// `limits`. A [`Tier::Memory`] read, which must be fast, also returns `None` if it would need disk I/O or
 /// would have to assemble a long string. `assembly_lock` serializes the reads of strings of at least
 /// [`EXCLUSIVE_READ_BYTES_MIN`] bytes.
 pub(crate) fn read_key(
@@ -51,13 +52,13 @@ pub(crate) fn read_key(
     key: KeyRef<'_>,
     tier: Tier,
     strings: IncludeStrings,
-    elements_max: usize,
+    limits: CollectionLimits,
     assembly_lock: &Mutex<()>,
 ) -> Result<Option<RecordAssembler>, StorageError> {
     // Most strings are short, so first read without the parts. If the string turns out to be long, read the
     // key again with its parts, bypassing the block cache.
     if tier != Tier::DiskUncached && strings == IncludeStrings::All {
-        let first_pass = read_key(engine, key, tier, IncludeStrings::Short, elements_max, assembly_lock)?;
+        let first_pass = read_key(engine, key, tier, IncludeStrings::Short, limits, assembly_lock)?;
         return match tier {
             _ if !first_pass.as_ref().is_some_and(RecordAssembler::is_long_string_omitted) => Ok(first_pass),
             Tier::Memory => Ok(None),
@@ -65,7 +66,7 @@ pub(crate) fn read_key(
                 let _exclusive = first_pass
                     .filter(|first_pass| first_pass.unread_parts_bytes >= EXCLUSIVE_READ_BYTES_MIN)
                     .map(|_| assembly_lock.lock());
-                read_key(engine, key, Tier::DiskUncached, strings, elements_max, assembly_lock)
+                read_key(engine, key, Tier::DiskUncached, strings, limits, assembly_lock)
             }
         };
     }
@@ -75,7 +76,8 @@ pub(crate) fn read_key(
     assembler.builder.elements_mut().begin_bulk_load();
     let walk_result = engine.walk_key(&key_prefix, tier, &mut |row_key, row_value| {
         let advance = assembler.add_row(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
-        is_too_large = assembler.element_count > elements_max;
+        is_too_large =
+            limits.is_exceeded_by(assembler.element_count, assembler.builder.elements_mut().bytes());
         Ok(if assembler.is_complete() || is_too_large { Advance::Stop } else { advance })
     })?;
     if walk_result == WalkResult::NeedsDiskIo || is_too_large {

@@ -28,6 +28,7 @@ use crate::version::{Hlc, UnixMillis, Version};
 mod builder;
 mod effective_expiry;
 mod elements;
+mod paged;
 mod rows;
 mod siblings;
 mod summary;
@@ -39,6 +40,7 @@ mod visibility;
 pub use builder::RecordBuilder;
 pub(crate) use effective_expiry::EffectiveExpiry;
 use elements::{decode_elements, encode_elements};
+pub(crate) use paged::SnapshotId;
 pub use siblings::{LiveSibling, SiblingCell, SiblingState};
 pub use view::{ValueView, parse_integer};
 
@@ -75,6 +77,8 @@ pub(crate) struct Collection {
     /// The string assembled from the register and the chunks or HyperLogLog additions. It is computed when a
     /// reader first needs the whole string.
     string: OnceLock<Option<Vec<u8>>>,
+    /// Set if the record is an unmodified snapshot of a paged collection.
+    snapshot_id: Option<SnapshotId>,
 }
 
 /// A collection is cloned in order to be modified, so the cached encoding and string are not copied.
@@ -86,14 +90,14 @@ impl Clone for Collection {
 
 impl From<Elements> for Collection {
     fn from(elements: Elements) -> Collection {
-        Collection { elements, encoded: OnceLock::new(), string: OnceLock::new() }
+        Collection { elements, encoded: OnceLock::new(), string: OnceLock::new(), snapshot_id: None }
     }
 }
 
 impl Collection {
     /// Mutable access to the elements. Invalidates the cached encoding and string.
     pub(crate) fn elements_mut(&mut self) -> &mut Elements {
-        (self.encoded, self.string) = (OnceLock::new(), OnceLock::new());
+        (self.encoded, self.string, self.snapshot_id) = (OnceLock::new(), OnceLock::new(), None);
         &mut self.elements
     }
 
@@ -112,7 +116,9 @@ struct SharedBytes {
 
 impl PartialEq for Record {
     fn eq(&self, other: &Record) -> bool {
-        self.head() == other.head() && self.elements() == other.elements()
+        let shares_elements =
+            self.elements.as_ref().map(Arc::as_ptr) == other.elements.as_ref().map(Arc::as_ptr);
+        self.head() == other.head() && (shares_elements || self.elements() == other.elements())
     }
 }
 
@@ -242,17 +248,6 @@ impl Record {
     /// clients see the string and not the collection.
     pub fn elements(&self) -> Option<&Elements> {
         self.elements.as_ref().map(|collection| &collection.elements)
-    }
-
-    /// The record without the elements that are older than `since`.
-    #[must_use]
-    pub fn retain_elements_since(self, since: Hlc) -> Record {
-        let Some(elements) = self.elements() else { return self };
-        let mut retained_elements = Elements::default();
-        for (id, version, content) in elements.rows().filter(|(_, version, _)| version.hlc >= since) {
-            retained_elements.put(id, version, content);
-        }
-        self.with_elements(retained_elements)
     }
 
     /// Reduces the record to the elements that `projection` requests.
@@ -470,6 +465,9 @@ impl Record {
     /// idempotent. If both records have the same row, but its value has been swept in only one of them, the
     /// result has the value.
     pub fn merge(&self, other: &Record) -> Record {
+        if let Some(later) = self.later_snapshot(other) {
+            return later.clone();
+        }
         if other.is_absent() || self == other {
             return self.clone();
         }

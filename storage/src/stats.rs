@@ -3,6 +3,18 @@
 use crate::disk_space::DiskStats;
 use crate::tree::TreeStats;
 
+/// Counters and gauges of paged collections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PageStats {
+    /// Number of keys that are paged.
+    pub collections: u64,
+    /// The memory of the cached and the modified pages.
+    pub memory_bytes: u64,
+    /// Number of pages that were not in the page cache.
+    pub pages_read: u64,
+    pub pages_written: u64,
+}
+
 /// Counters and gauges of a storage engine, such as RocksDB. Counters start at zero when the store is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
@@ -61,6 +73,7 @@ pub struct StoreStats {
     /// Bytes in the row cache.
     pub cache_bytes: u64,
     pub tree: TreeStats,
+    pub pages: PageStats,
     pub corruption: CorruptionStats,
     pub disk: DiskStats,
     pub engine: EngineStats,

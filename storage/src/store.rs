@@ -3,20 +3,19 @@
 //! is one of more than 1 MiB. Scans address keys by *prefix*, the top 32 bits of their ring position, and
 //! never split the keys of one prefix between two pages.
 
-use std::collections::{BTreeMap, HashMap};
-use std::iter;
-use std::sync::OnceLock;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
 use crate::access_stats::AccessStats;
 use crate::batch::Batch;
-use crate::cache::{Lookup, RowCache};
+use crate::cache::RowCache;
 use crate::changes::ChangeLog;
 use crate::disk_space::{DiskStats, SpaceMonitor};
+use crate::engine::Engine;
 use crate::engine::memory::{MemoryDisk, MemoryEngine};
-use crate::engine::{Engine, Tier};
 use crate::error::StorageError;
 use crate::expiry::{self, DueEntry, ExpiryCursor};
 use crate::expiry_log::ExpiryLog;
@@ -24,12 +23,12 @@ use crate::family::Family;
 use crate::flush_version::{self, FlushVersions};
 use crate::hints::HintIndex;
 use crate::incomplete::IncompleteSlots;
-use crate::key::{KeyRef, Projection};
+use crate::key::KeyRef;
 use crate::key_counts::KeyCounts;
-use crate::options::{FsyncPolicy, StoreOptions};
+use crate::options::{CollectionLimits, FsyncPolicy, StoreOptions};
+use crate::paged::PagedCollections;
 use crate::purge::GcWatermarks;
 use crate::read::miss_backoff::MissBackoff;
-use crate::read::{self, IncludeStrings};
 use crate::record::Record;
 use crate::scan::{self, Detail, KeysPage, PageLimits, ScanPage, ScanSpec};
 use crate::slots::SlotRange;
@@ -49,8 +48,10 @@ mod large;
 mod logs;
 mod measure;
 mod metadata;
+mod paged;
 mod purge;
 mod purge_passes;
+mod reads;
 mod reclaim;
 mod salvage;
 mod shutdown;
@@ -77,7 +78,7 @@ const META_FLUSH_VERSIONS: &str = "storage.flush-versions";
 
 /// Versioned rows on disk. `Send + Sync`; all workers of a node share one store.
 pub struct Store {
-    engine: Box<dyn Engine>,
+    engine: Arc<dyn Engine>,
     cache: RowCache,
     flush_versions: FlushVersions,
     gc_watermarks: GcWatermarks,
@@ -115,13 +116,11 @@ pub struct Store {
     rows_committed: AtomicU64,
     /// Number of batches that background tasks have written to remove or sweep entries.
     background_writes: AtomicU64,
-    /// A collection with more elements than this is *large*: most reads do not wait for it to load.
-    large_collection_threshold: usize,
-    /// The key hashes of large, uncached collections, so that reads need not scan them again to find their
-    /// size. If a collection was too large to cache, its hash maps to its register's version at that time.
-    large_keys: Mutex<HashMap<u64, Option<Version>>>,
-    /// Held while a large collection is loaded.
-    load_lock: Mutex<()>,
+    large_collection_limits: CollectionLimits,
+    paged: PagedCollections,
+    /// Held while a key becomes paged.
+    paging_lock: Mutex<()>,
+    page_maintenance: Mutex<paged::PageMaintenance>,
     /// Held while a string of 16 MiB or more is assembled from its 1 MiB pieces, to limit memory use.
     assembly_lock: Mutex<()>,
     miss_backoff: MissBackoff,
@@ -138,7 +137,7 @@ impl Store {
     pub fn open(options: &StoreOptions) -> Result<Store, StorageError> {
         let flush_versions = FlushVersions::default();
         let engine = crate::engine::rocks::RocksEngine::open(options, flush_versions.clone())?;
-        Store::from_engine(Box::new(engine), flush_versions, options)
+        Store::from_engine(Arc::new(engine), flush_versions, options)
     }
 
     /// Creates an empty in-memory store, whose data is lost when it is dropped.
@@ -152,11 +151,11 @@ impl Store {
     pub fn open_memory(disk: &MemoryDisk, options: &StoreOptions) -> Result<Store, StorageError> {
         let flush_versions = FlushVersions::default();
         let engine = MemoryEngine::new(disk.clone(), flush_versions.clone());
-        Store::from_engine(Box::new(engine), flush_versions, options)
+        Store::from_engine(Arc::new(engine), flush_versions, options)
     }
 
     fn from_engine(
-        engine: Box<dyn Engine>,
+        engine: Arc<dyn Engine>,
         flush_versions: FlushVersions,
         options: &StoreOptions,
     ) -> Result<Store, StorageError> {
@@ -176,6 +175,7 @@ impl Store {
         let incomplete_slots = IncompleteSlots::open(engine.as_ref())?;
         let gc_watermarks = GcWatermarks::open(engine.as_ref())?;
         let key_counts = KeyCounts::new(flush_versions.all());
+        let paged = PagedCollections::open(&engine, flush_versions.clone(), options)?;
         let store = Store {
             engine,
             hints,
@@ -184,7 +184,7 @@ impl Store {
             space: SpaceMonitor::default(),
             access_stats: AccessStats::default(),
             salvage_lock: RwLock::default(),
-            cache: RowCache::new(options.row_cache_bytes, version_bound),
+            cache: RowCache::new(options.row_cache_bytes, options.collection_bytes_max, version_bound),
             flush_versions,
             gc_watermarks,
             purge_passes: Mutex::default(),
@@ -204,9 +204,13 @@ impl Store {
             commits: AtomicU64::default(),
             rows_committed: AtomicU64::default(),
             background_writes: AtomicU64::default(),
-            large_collection_threshold: options.large_collection_threshold,
-            large_keys: Mutex::default(),
-            load_lock: Mutex::default(),
+            large_collection_limits: CollectionLimits {
+                elements_max: options.large_collection_threshold,
+                bytes_max: options.collection_bytes_max,
+            },
+            paged,
+            paging_lock: Mutex::default(),
+            page_maintenance: Mutex::default(),
             assembly_lock: Mutex::default(),
             miss_backoff: MissBackoff::default(),
         };
@@ -222,17 +226,6 @@ impl Store {
     /// Creates an empty batch. A batch can be reused, because [`Store::commit`] clears it.
     pub fn batch(&self) -> Batch {
         Batch::default()
-    }
-
-    /// Reads `key` from memory only: row cache, memtables and block cache. Returns `None` if disk I/O is
-    /// needed.
-    pub fn try_read(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
-        self.read_tier(key, Tier::Memory, IncludeStrings::All)
-    }
-
-    /// Like [`Store::try_read`], but omits a long string's value. For callers that need only the versions.
-    pub fn try_read_versions(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
-        self.read_tier(key, Tier::Memory, IncludeStrings::Short)
     }
 
     /// Whether `key` may have a row or a `FLUSHDB` at least as new as `version`. Uses only in-memory
@@ -268,95 +261,6 @@ impl Store {
     /// the CPU waits for all these memory loads at once. Affects only performance.
     pub fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
         self.cache.prefetch(hashes);
-    }
-
-    /// Reads the record of `key`, or the subset of it that `key.projection` selects. May block.
-    pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        match self.read_unless_large(key, true)? {
-            Some(record) => Ok(record),
-            None => Ok(self.load(key, &self.load_lock.lock(), usize::MAX)?.unwrap_or_default()),
-        }
-    }
-
-    /// Like [`Store::read`], but omits a long string's value unless `with_string` is set. If the whole record
-    /// of a large collection is requested and is not in the row cache, returns `None`.
-    pub fn read_unless_large(
-        &self,
-        key: KeyRef<'_>,
-        with_string: bool,
-    ) -> Result<Option<Record>, StorageError> {
-        self.read_tier(key, Tier::Disk, if with_string { IncludeStrings::All } else { IncludeStrings::Short })
-    }
-
-    /// Like [`Store::read`], but omits a long string's value. For callers that need only the versions.
-    pub fn read_versions(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        self.read_unless_large(key, false)?.map_or_else(|| self.read(key), Ok)
-    }
-
-    /// Hides the rows of `record` that count as removed under the GC watermark or the flush version of `key`.
-    fn apply_visibility(&self, key: KeyRef<'_>, record: Record) -> Record {
-        self.apply_flush_version(key.db, self.hide_if_dead(key, record)).detach_from_cache()
-    }
-
-    fn read_tier(
-        &self,
-        key: KeyRef<'_>,
-        tier: Tier,
-        strings: IncludeStrings,
-    ) -> Result<Option<Record>, StorageError> {
-        let lookup = self.cache.get(key);
-        // Record only client reads in the statistics for eviction. Background tasks never use `Tier::Memory`.
-        if tier == Tier::Memory && self.access_stats.is_enabled() && !matches!(lookup, Lookup::Absent) {
-            self.access_stats.record_read(key.slot(), key.hash64());
-        }
-        let record = match (lookup, key.projection) {
-            (Lookup::Hit(record), projection) => record.project(projection),
-            (Lookup::Absent, _) => Record::ABSENT,
-            (Lookup::Miss(_), Projection::Elements(_)) if tier == Tier::Memory => return Ok(None),
-            (Lookup::Miss(_), Projection::Elements(ids)) => {
-                let flush_version = self.flush_versions.for_db(key.db);
-                let assembler = self.open_large_key_reader(key)?.read_projection(ids)?;
-                if assembler.is_long_string_omitted() {
-                    // The projection omits the key's long string, but a repair may need that string.
-                    return Ok(Some(
-                        self.read(key.with_projection(Projection::Whole))?.project(key.projection),
-                    ));
-                }
-                assembler.into_record().without_flushed_elements(flush_version)
-            }
-            (Lookup::Miss(_), _) if self.large_keys.lock().contains_key(&key.hash64()) => return Ok(None),
-            (Lookup::Miss(lease), _) => {
-                let read = || self.read_from_engine(key, tier, strings);
-                let assembler = if tier == Tier::Memory { self.miss_backoff.attempt(read) } else { read() };
-                let Some(assembler) = assembler? else {
-                    if tier == Tier::Disk {
-                        self.record_large_key(key, None);
-                    }
-                    return Ok(None);
-                };
-                // A record that may lack rows must not enter the cache.
-                self.incomplete_slots.check(iter::once(key.slot()))?;
-                let is_long_string_omitted = assembler.is_long_string_omitted();
-                let record =
-                    assembler.into_record().without_flushed_elements(self.flush_versions.for_db(key.db));
-                if is_long_string_omitted { record } else { self.cache.fill(key, lease, record) }
-            }
-        };
-        // A cached record can lack rows too: after the loss of a disk, the first write to a key caches its
-        // row as the key's whole record.
-        self.incomplete_slots.check(iter::once(key.slot()))?;
-        Ok(Some(self.apply_visibility(key, record)))
-    }
-
-    /// Reads `key` with [`read::read_key`], bypassing the row cache.
-    fn read_from_engine(
-        &self,
-        key: KeyRef<'_>,
-        tier: Tier,
-        strings: IncludeStrings,
-    ) -> Result<Option<read::RecordAssembler>, StorageError> {
-        let threshold = self.large_collection_threshold;
-        read::read_key(self.engine.as_ref(), key, tier, strings, threshold, &self.assembly_lock)
     }
 
     /// Fails if the prefixes `from..end` overlap an incomplete slot. Call it after reading that range.
@@ -470,6 +374,7 @@ impl Store {
             self.tree.await_commits(true);
             self.key_counts.apply_flush(self.flush_versions.all(), Hlc(self.newest.load(Ordering::SeqCst)));
             self.changes.invalidate();
+            self.paged.all().iter().for_each(|collection| self.paged.request_review(collection));
         }
         // Sync even if nothing advanced: the thread that raised the flush versions may not have synced yet.
         self.sync()
@@ -542,6 +447,7 @@ impl Store {
             cache_entries,
             cache_bytes,
             tree: self.tree.stats(),
+            pages: self.paged.stats(),
             corruption: self.corruption_stats(),
             disk: self.space.stats(),
             engine: self.engine.stats(),

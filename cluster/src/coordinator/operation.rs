@@ -3,7 +3,7 @@
 //! [`Coordinator::drive`] passes every input to its operation, and [`Coordinator::execute_action`] executes
 //! the action that the operation returns.
 
-use gyre_storage::{KeyCount, KeyRef, KeysPage, Record};
+use gyre_storage::{KeyCount, KeyRef, KeysPage, Record, with_page_reads};
 use slab::Slab;
 
 use super::Coordinator;
@@ -401,7 +401,10 @@ impl Coordinator {
         let Some(in_flight) = self.operations.get_mut(op) else { return };
         let mut cx = Context::new(&mut self.env, shell, now, op, in_flight.key.key());
         cx.deadline = in_flight.deadline;
-        let action = input(in_flight.operation.as_operation(), &mut cx);
+        let operation = in_flight.operation.as_operation();
+        // If a page of the local record is unreadable, the operation ends as if its time had run out.
+        let action =
+            with_page_reads(|| input(operation, &mut cx)).unwrap_or_else(|_| operation.on_deadline(&mut cx));
         in_flight.deadline = cx.deadline;
         self.execute_action(shell, now, op, action);
     }

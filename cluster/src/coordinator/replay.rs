@@ -41,7 +41,7 @@ impl Coordinator {
 pub(crate) struct ReplayOp {
     target: NodeId,
     missed_since: Hlc,
-    /// The local record.
+    /// The record that was sent.
     record: Record,
 }
 
@@ -51,7 +51,6 @@ impl ReplayOp {
             // No rows remain to be handed off.
             return Action::Finish(Outcome::Replayed(record));
         }
-        self.record = record.clone();
         // Restart the timeout, because the local read of a large string may have used up much of it.
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request) = (cx.key, cx.op.request(SEND_ROUND));
@@ -61,7 +60,8 @@ impl ReplayOp {
             cx.env.replicas(key, QuorumMode::Strict).owner_index_of(cx.env.config.node).is_some();
         let is_large = record.bytes() > cx.env.config.large_record_bytes;
         let record =
-            if is_replica && is_large { record.retain_elements_since(self.missed_since) } else { record };
+            record.retain_elements_since(if is_replica && is_large { self.missed_since } else { Hlc::ZERO });
+        self.record = record.clone();
         let is_sent = cx.send(self.target, &Message::MergeRows { request, key, record });
         if is_sent { Action::Wait } else { self.on_deadline(cx) }
     }

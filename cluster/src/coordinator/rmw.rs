@@ -27,9 +27,11 @@ mod events;
 mod failover;
 mod group;
 mod locking;
+mod projection;
 mod recovery;
 mod voting;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use gyre_storage::siblings::Dot;
@@ -267,7 +269,10 @@ impl RmwOp {
         if self.needs_whole_key(cx, record) {
             return Action::SetProjection(None);
         }
-        let effect = self.compute_effect(cx, record);
+        let effect = match self.avoid_page_reads(cx, record, |op| op.compute_effect(cx, record)) {
+            ControlFlow::Continue(effect) => effect,
+            ControlFlow::Break(action) => return action,
+        };
         let (row, reply) = match effect {
             Ok(RmwEffect { row: Some(row), reply, .. }) => (row, reply),
             Ok(RmwEffect { reply, .. }) if acceptors.primary_decides_alone() => {
@@ -295,26 +300,6 @@ impl RmwOp {
         self.cas.as_mut().expect("the row has been computed").propose(cx, &mut write);
         (self.phase, self.write_round) = (RmwPhase::AwaitingCas, Some(write));
         self.advance(cx)
-    }
-
-    /// Handles a read that failed because the key is a large collection. After the first failure, retries
-    /// with a *projection*: a read of only the elements that the RMW accesses. If that fails too, because the
-    /// replicas differ in other elements, reads the whole key, this time regardless of its size.
-    fn change_projection(&self, cx: &Context<'_>) -> Action {
-        match cx.key.projection {
-            Projection::WholeIfReady => Action::SetProjection(self.group.element_ids(&self.rmw)),
-            Projection::Elements(_) => Action::SetProjection(None),
-            Projection::Whole => Action::fail(Failure::LargeCollection),
-        }
-    }
-
-    /// Whether the whole key must be read even though `record` has all the elements that the RMW accesses.
-    /// That is the case if the RMW adds elements to a collection that has expired: all old elements must be
-    /// deleted first, so all of them must be read.
-    fn needs_whole_key(&self, cx: &Context<'_>, record: &Record) -> bool {
-        record.has_implicitly_deleted_rows(cx.now.wall)
-            && matches!(cx.key.projection, Projection::Elements(_))
-            && self.rmw.as_rmw().payload_len() > 0
     }
 
     /// Whether the operating system has suspended this worker for so long that a forwarding node has stopped
@@ -433,10 +418,12 @@ impl RmwOp {
         }
         // Add the local record. The read may have left it out, for example if this node is a fallback.
         let record = &record.merge(&self.saved_record);
-        let (effect, version) = match self.effect_and_version(cx, record) {
-            Err(rejection) => return Action::Finish(Outcome::Rejected(rejection)),
-            Ok(effect) => effect,
-        };
+        let (effect, version) =
+            match self.avoid_page_reads(cx, record, |op| op.effect_and_version(cx, record)) {
+                ControlFlow::Break(action) => return action,
+                ControlFlow::Continue(Err(rejection)) => return Action::Finish(Outcome::Rejected(rejection)),
+                ControlFlow::Continue(Ok(effect)) => effect,
+            };
         if let Some(sibling_count_alert) = effect.sibling_count_alert {
             cx.env.statistics.count_sibling_alert(sibling_count_alert);
             cx.shell.report_siblings(cx.key, sibling_count_alert);
@@ -468,7 +455,7 @@ impl RmwOp {
     /// Computes the reply, the new row and its version from `record`.
     fn effect_and_version(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &Context<'_>,
         record: &Record,
     ) -> Result<(RmwEffect, Version), RmwError> {
         if !self.rmw.as_rmw().has_causal_context() {

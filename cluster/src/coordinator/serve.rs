@@ -175,7 +175,10 @@ pub(super) fn reply_message(
         {
             Message::Failed { request, reason: Reason::LargeCollection }
         }
-        (ResponseBody::Found(record), _) => Message::Found { request, record },
+        (ResponseBody::Found(record), _) => match record.with_encoding() {
+            Ok(record) => Message::Found { request, record },
+            Err(_) => Message::Failed { request, reason: Reason::Storage },
+        },
         (ResponseBody::Applied, PeerReplyKind::Superseded) => Message::Superseded { request, by_rmw: false },
         (ResponseBody::Superseded { by_rmw }, _) => Message::Superseded { request, by_rmw },
         (ResponseBody::Applied, PeerReplyKind::Flushed) => Message::Flushed { request },

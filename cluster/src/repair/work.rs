@@ -8,8 +8,8 @@
 
 use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, ElementId, ElementsPage, Hlc, KeyRef, Projection, Record, Row, SLOTS, Slot,
-    SlotRange, StorageError, Store, Version,
+    BucketDiff, BucketDigests, ElementId, ElementsPage, Hlc, KeyRef, Record, Row, SLOTS, Slot, SlotRange,
+    StorageError, Store, Version,
 };
 use serde::{Deserialize, Serialize};
 
@@ -343,22 +343,13 @@ fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, S
     // If a key holds a large collection that is not in memory, its local elements are not read. The merge
     // then assumes that this node lacks all elements in the received record, and that the sender lacks all
     // local elements.
-    let read = |entry: &KeyRecord| match store.inner().read_even_if_incomplete(entry.key())? {
-        Some(record) => Ok((record, false)),
-        None => Ok((
-            store
-                .inner()
-                .read_even_if_incomplete(entry.key().with_projection(Projection::NO_ELEMENTS))?
-                .unwrap_or_default(),
-            true,
-        )),
-    };
+    let read = |entry: &KeyRecord| store.inner().read_for_repair(entry.key());
     let local: Vec<(Record, bool)> = entries.iter().map(read).collect::<Result<_, StorageError>>()?;
     let mut rows: Vec<Row<'_>> = Vec::new();
     let mut indexes_with_extra_rows = Vec::new();
-    for ((index, entry), (local, is_large)) in (0..).zip(entries).zip(&local) {
+    for ((index, entry), (local, is_whole)) in (0..).zip(entries).zip(&local) {
         rows.extend(entry.record.rows_missing_in(local, entry.key()));
-        if *is_large || local.rows_missing_in(&entry.record, entry.key()).next().is_some() {
+        if !is_whole || local.rows_missing_in(&entry.record, entry.key()).next().is_some() {
             indexes_with_extra_rows.push(index);
         }
     }

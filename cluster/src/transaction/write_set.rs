@@ -32,6 +32,8 @@ pub struct WriteSet {
     positions: HashTable<(u64, usize)>,
     /// The total size of the rows that the transaction has written.
     written_bytes: usize,
+    /// The size of the pages that the transaction has copied in order to write to paged collections.
+    copied_page_bytes: usize,
     /// The extra bytes that long key names add to the transaction's writes, because on disk the row of every
     /// element repeats the name of its collection ([`gyre_storage::repeated_name_bytes`]). All of the
     /// transaction's writes are committed together, so `limits::check_repeated_name_bytes` is applied to
@@ -191,7 +193,9 @@ impl WriteSet {
             } else {
                 debug_assert!(entry.remote_budget_bytes.is_none(), "a summary cannot be modified");
                 entry.original.get_or_insert_with(|| entry.current.clone());
+                let old_page_bytes = entry.current.modified_page_bytes();
                 entry.current.add(&row);
+                self.copied_page_bytes += entry.current.modified_page_bytes().saturating_sub(old_page_bytes);
                 entry.written_rows.add(&row);
             }
             self.written_bytes += entry.written_rows.bytes();
@@ -202,6 +206,11 @@ impl WriteSet {
     /// The total size of the rows that the transaction has written, in bytes.
     pub fn written_bytes(&self) -> usize {
         self.written_bytes
+    }
+
+    /// The memory that the transaction's writes take, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.written_bytes + self.copied_page_bytes
     }
 
     /// Applies a `FLUSHDB` or `FLUSHALL`: hides all rows of `databases` up to `flush_version` from the

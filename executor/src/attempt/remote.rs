@@ -15,7 +15,7 @@ use gyre_cluster::rmw::{Rmw, RmwError, RmwReply};
 use gyre_cluster::transaction::{Evaluation, EvaluationCache, WriteSet};
 use gyre_cluster::wire::{Reader, put_length_prefixed};
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, Projection, Record};
+use gyre_storage::{KeyRef, Projection, Record, with_page_reads};
 
 use super::{Attempt, AttemptHost, Interruption, ReadSource};
 
@@ -58,7 +58,11 @@ pub(crate) async fn serve_remote_key(
     };
     match reader.take_remaining() {
         [] => record.encode_summary(),
-        evaluation => WriteSet::evaluate(key, record, evaluation, &mut cache.borrow_mut()).ok(),
+        evaluation => {
+            with_page_reads(|| WriteSet::evaluate(key, record, evaluation, &mut cache.borrow_mut()))
+                .ok()?
+                .ok()
+        }
     }
 }
 

@@ -50,7 +50,7 @@ pub async fn setuser(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     }
     // Merge the result of the read with this node's in-memory copy of the users, because the replicas may
     // have lost rows that the copy still has.
-    let read_record = cx.read(USERS_DB, USERS_KEY).await?;
+    let read_record = cx.read(USERS_DB, USERS_KEY).await?.into_resident()?;
     let merged_record = cx.shared().users.record().unwrap_or_default().merge(&read_record);
     let stored = encoded_users(&merged_record).find(|(stored, _)| *stored == name);
     let mut user = stored.map_or_else(|| User::create(name), |(_, rules)| User::decode(name, rules));

@@ -13,7 +13,7 @@ use gyre_commands::rmw::put_command;
 use gyre_commands::value::collection_of;
 use gyre_commands::{CollectionCommand, CommandError};
 use gyre_protocol::Reply;
-use gyre_storage::{ElementId, KeyRef, Projection, Record};
+use gyre_storage::{ElementId, KeyRef, Projection, Record, with_page_reads};
 
 use super::outcome_error;
 use crate::client::state::CommandContext;
@@ -167,7 +167,7 @@ impl CommandContext {
                 self.without_receipts().run_on_primary(key, &Rmw::Collection { commands }).await.ok()?,
             )
         } else {
-            (query.run)(&mut collection_of(record, self), &[]).ok()?
+            with_page_reads(|| (query.run)(&mut collection_of(record, self), &[])).ok()?.ok()?
         };
         if let Reply::Integer(count) = reply { Some(count) } else { None }
     }

@@ -115,6 +115,7 @@ async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result
             "the key holds a collection, which only the Redis protocol can read",
         ));
     }
+    let record = record.into_resident().map_err(gyre_commands::CommandError::from)?;
     let siblings = record.siblings(cx.now());
     let mut response = match siblings[..] {
         [] => Problem::new(StatusCode::NOT_FOUND, "the key does not exist").into_response(),

@@ -219,6 +219,7 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
         attempt_libraries.into_iter().for_each(|cell| drop(cell.set(Rc::clone(&cached_libraries))));
         return Ok(Rc::clone(&cached_libraries));
     }
+    let record = record.into_resident()?;
     let mut all_libraries = Vec::new();
     let elements = record
         .elements()

@@ -11,7 +11,7 @@ use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
 use gyre_commands::{CommandError, CommandSpec, Traits, execute};
 use gyre_protocol::{Args, Reply, Resp, Writer};
-use gyre_storage::{KeyRef, Record};
+use gyre_storage::{KeyRef, Record, UnixMillis, with_cached_pages, with_page_reads};
 
 use crate::client::context::outcome_error;
 use crate::client::pipeline::{Access, PendingCommand, RetainedRequest};
@@ -39,6 +39,9 @@ impl Session {
         let Some((pending, _)) = self.pipeline.pending(sequence) else { return };
         receipt.into_iter().for_each(|receipt| self.acknowledgments.add(receipt));
         match (outcome, self.pipeline.take_retained(sequence)) {
+            (Outcome::Record(record), request) if record.is_paged() => {
+                self.complete_paged_read(sequence, &pending, request, &record, tick);
+            }
             (Outcome::Record(record), request) => {
                 self.complete_read(sequence, &pending, request.as_deref(), &record, tick);
             }
@@ -71,24 +74,38 @@ impl Session {
         let now = tick.now.wall;
         self.connections.metrics.count_lookup(record.is_live(now));
         let request = request.filter(|_| !matches!(pending.shape, ReplyShape::Value));
-        let Some(RetainedRequest { arguments, .. }) = request else {
+        let Some(request) = request else {
             if record.collection_kind(now).is_some() {
                 self.count_failure(pending.command, &RmwError::WrongType.to_string());
             }
             self.pipeline.complete_with_value(sequence, record, now);
             return self.record_completion(sequence, pending.command, pending.started_us, tick);
         };
-        if let ReplyShape::Read(reply) = pending.shape {
-            return self.complete_reply(
-                sequence,
-                &reply(record, arguments.args(), now).unwrap_or_else(Reply::from),
-                tick,
-            );
-        }
-        let command = pending.command.collection_command().expect("any other read is on a collection");
-        let result =
-            (command.run)(&mut key_view(record, now, rand::random()), &Vec::from_iter(arguments.from(2)));
-        self.complete_reply(sequence, &result.unwrap_or_else(Reply::from), tick);
+        self.complete_reply(sequence, &evaluate_read(pending, request, record, now), tick);
+    }
+
+    /// Like `complete_read`, for a record whose elements may have to be read from disk.
+    fn complete_paged_read(
+        &mut self,
+        sequence: u32,
+        pending: &PendingCommand,
+        request: Option<Box<RetainedRequest>>,
+        record: &Record,
+        tick: &Tick<'_>,
+    ) {
+        let now = tick.now.wall;
+        let Some(request) = request.filter(|_| !matches!(pending.shape, ReplyShape::Value)) else {
+            // The record keeps the string that this call assembles.
+            return match with_page_reads(|| record.view(now)) {
+                Ok(_) => self.complete_read(sequence, pending, None, record, tick),
+                Err(_) => self.complete_reply(sequence, &CommandError::UNREADABLE_PAGE.into(), tick),
+            };
+        };
+        let Some(reply) = with_cached_pages(|| evaluate_read(pending, &request, record, now)) else {
+            return self.read_in_task(sequence, pending.command, *request, tick);
+        };
+        self.connections.metrics.count_lookup(record.is_live(now));
+        self.complete_reply(sequence, &reply, tick);
     }
 
     /// Retries a read of a large collection in a task, which can read a part of the collection or run the
@@ -270,6 +287,22 @@ impl Session {
         let (address, name) = (self.entry.address, &self.settings.name);
         self.connections.shared.slowlog.record(entries_max, duration_us, unix_seconds, args, address, name);
     }
+}
+
+/// The reply of the read-only command `pending`, whose key has `record`.
+fn evaluate_read(
+    pending: &PendingCommand,
+    request: &RetainedRequest,
+    record: &Record,
+    now: UnixMillis,
+) -> Reply {
+    let result = if let ReplyShape::Read(reply) = pending.shape {
+        reply(record, request.arguments.args(), now)
+    } else {
+        let command = pending.command.collection_command().expect("any other read is on a collection");
+        (command.run)(&mut key_view(record, now, rand::random()), &Vec::from_iter(request.arguments.from(2)))
+    };
+    result.unwrap_or_else(Reply::from)
 }
 
 impl CommandContext {

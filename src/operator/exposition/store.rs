@@ -41,6 +41,26 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     out.gauge("gyre_row_cache_entries", "Keys in the row cache.", stats.cache_entries);
     out.gauge("gyre_row_cache_bytes", "Bytes in the row cache.", stats.cache_bytes);
     out.gauge(
+        "gyre_paged_collections",
+        "Large collections that are read from disk in pages.",
+        stats.pages.collections,
+    );
+    out.gauge(
+        "gyre_page_cache_bytes",
+        "Bytes in the cached and the modified pages of collections.",
+        stats.pages.memory_bytes,
+    );
+    out.counter(
+        "gyre_page_reads_total",
+        "Pages of collections that were not in the page cache.",
+        stats.pages.pages_read,
+    );
+    out.counter(
+        "gyre_page_writes_total",
+        "Pages of collections that were written.",
+        stats.pages.pages_written,
+    );
+    out.gauge(
         "gyre_rocksdb_rows",
         "Estimated number of rows, including old versions.",
         engine.rows_estimated,

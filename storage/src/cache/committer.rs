@@ -48,7 +48,6 @@ impl<'a> Committer<'a> {
         let (cache, location) = (self.cache, GroupLocation::of(hash));
         let group = &cache.groups[location.group];
         let stripe = self.lock(hash);
-        cache.forward_to_load(hash, row);
         let finished = group.rows_finished.fetch_add(1, Ordering::SeqCst) + 1;
         let is_above_mark = group.raise_mark(row.version);
         let started = group.rows_started.load(Ordering::SeqCst);
@@ -57,14 +56,21 @@ impl<'a> Committer<'a> {
             is_newest || lease.is_new_key && lease.started_if_sole_writer == Some(started);
         let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_complete_record, visibility, scratch);
         let transition = cache.with_element_accounting(stripe, merge);
-        if cache.is_loading.load(Ordering::Relaxed) {
-            cache.try_insert_loaded(stripe, &location);
-        }
         let transition = transition.unwrap_or_else(|| ExpiryTransition {
             before: lease.is_new_key.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, visibility.flush_version(row.key.db)),
         });
         (transition.before != Some(transition.after)).then_some(transition)
+    }
+
+    /// Finishes the commit of `row` without caching it. Removes the key's entry.
+    pub(crate) fn finish_uncached(&mut self, hash: u64, row: &Row<'_>) {
+        let (cache, location) = (self.cache, GroupLocation::of(hash));
+        let stripe = self.lock(hash);
+        let group = &cache.groups[location.group];
+        group.raise_mark(row.version);
+        group.rows_finished.fetch_add(1, Ordering::SeqCst);
+        cache.with_element_accounting(stripe, |stripe| stripe.remove(hash, row.key));
     }
 
     /// Like [`Committer::finish`], for a register row that is too long to cache. Removes the key's entry.
@@ -75,13 +81,7 @@ impl<'a> Committer<'a> {
         row: &Row<'_>,
         flush_version: Version,
     ) -> Option<ExpiryTransition> {
-        let (cache, location) = (self.cache, GroupLocation::of(hash));
-        let stripe = self.lock(hash);
-        cache.forward_to_load(hash, row);
-        let group = &cache.groups[location.group];
-        group.raise_mark(row.version);
-        group.rows_finished.fetch_add(1, Ordering::SeqCst);
-        cache.with_element_accounting(stripe, |stripe| stripe.remove(hash, row.key));
+        self.finish_uncached(hash, row);
         // The previous expiry is reported as unknown, so the store will have to recount the keys of the slot.
         // That is cheap, because a store that is filled with such long values has few keys.
         Some(ExpiryTransition {

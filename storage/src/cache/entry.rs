@@ -5,10 +5,14 @@ use std::sync::Arc;
 use super::ENTRY_OVERHEAD_BYTES;
 use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
+use crate::options::CollectionLimits;
 use crate::record::{Collection, EffectiveExpiry, Record, RecordBuilder, Register};
 use crate::row::{Body, Cell, Row};
 use crate::version::Version;
 use crate::visibility::Visibility;
+
+/// The memory that a collection takes in addition to its elements: its header, and the root of its tree.
+const COLLECTION_OVERHEAD_BYTES: usize = size_of::<Collection>() + 128;
 
 /// A cached key and its record. `bytes` holds the database number and the key, followed at `record_offset` by
 /// the record's *head*, which is the encoded record without its elements. The elements are in `collection`.
@@ -32,7 +36,9 @@ impl Entry {
     }
 
     pub(super) fn elements_bytes(&self) -> usize {
-        self.collection.as_ref().map_or(0, |collection| collection.elements().bytes())
+        self.collection
+            .as_ref()
+            .map_or(0, |collection| COLLECTION_OVERHEAD_BYTES + collection.elements().bytes_with_indexes())
     }
 
     /// The record's *base*, which is the version of the key's register row.
@@ -93,6 +99,14 @@ pub(super) fn merge_into(
         effective_expiry(merged_head.with_elements(elements))
     };
     Some(ExpiryTransition { before: Some(expiry_before), after: expiry_after })
+}
+
+/// Whether `collection` has outgrown `bytes_max`, and must not be cached. Its next read then makes it a
+/// [paged collection](crate::paged).
+pub(super) fn is_too_large(collection: Option<&Collection>, bytes_max: usize) -> bool {
+    let elements = collection.map(Collection::elements).filter(|elements| elements.bytes() > bytes_max);
+    let limits = CollectionLimits { elements_max: usize::MAX, bytes_max };
+    elements.is_some_and(|elements| limits.is_exceeded_by(elements.row_count(), elements.bytes()))
 }
 
 /// Appends the database number and the key, which form the beginning of [`Entry::bytes`].

@@ -112,7 +112,7 @@ struct World {
 impl World {
     fn new(bytes_max: usize) -> World {
         World {
-            cache: RowCache::new(bytes_max, Version::ZERO),
+            cache: RowCache::new(bytes_max, usize::MAX, Version::ZERO),
             model: Model::default(),
             operations: Vec::new(),
             scratch: Vec::new(),
@@ -412,7 +412,7 @@ fn the_first_row_of_a_key_is_cached_unless_another_row_is_committed_concurrently
 
 #[test]
 fn the_cache_stays_within_its_memory_budget() {
-    let cache = RowCache::new(STRIPES * 8 * 1_024, Version::ZERO);
+    let cache = RowCache::new(STRIPES * 8 * 1_024, usize::MAX, Version::ZERO);
     let mut scratch = Vec::new();
     for number in 0..100_000u64 {
         let key = number.to_be_bytes();
@@ -435,7 +435,7 @@ fn the_cache_stays_within_its_memory_budget() {
 
 #[test]
 fn an_entry_that_grows_beyond_the_size_limit_is_evicted() {
-    let cache = RowCache::new(STRIPES * 4_096, Version::ZERO);
+    let cache = RowCache::new(STRIPES * 4_096, usize::MAX, Version::ZERO);
     let key = KeyRef::new(0, b"k");
     let mut scratch = Vec::new();
     for (hlc, length, should_be_cached) in [(1, 10, true), (2, 4_000, false), (3, 10, true), (4, 11, true)] {
@@ -453,7 +453,7 @@ fn an_entry_that_grows_beyond_the_size_limit_is_evicted() {
 
 #[test]
 fn a_record_that_was_read_is_unaffected_by_later_writes_to_its_cache_entry() {
-    let cache = RowCache::new(1 << 20, Version::ZERO);
+    let cache = RowCache::new(1 << 20, usize::MAX, Version::ZERO);
     let mut scratch = Vec::new();
     let key = KeyRef::new(0, b"k");
     let mut records_read = Vec::new();
@@ -471,7 +471,7 @@ fn a_record_that_was_read_is_unaffected_by_later_writes_to_its_cache_entry() {
 
 #[test]
 fn prefetching_never_blocks_and_leaves_the_cache_statistics_unchanged() {
-    let cache = RowCache::new(1 << 20, Version::ZERO);
+    let cache = RowCache::new(1 << 20, usize::MAX, Version::ZERO);
     let (mut scratch, key) = (Vec::new(), KeyRef::new(0, b"k"));
     let version = Version { hlc: Hlc(1), node: 1 };
     let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };

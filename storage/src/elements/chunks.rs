@@ -58,7 +58,7 @@ impl Elements {
 
     /// The version of the [`ElementId::REWRITTEN`] marker, if there is one.
     pub(crate) fn rewrite_version(&self) -> Option<Version> {
-        self.get(ElementId::REWRITTEN).map(|marker| marker.version)
+        Some(self.rewrite_marker).filter(|version| *version != Version::ZERO)
     }
 
     fn has_chunks(&self) -> bool {

@@ -6,7 +6,7 @@
 
 use super::element::ScoredMember;
 use super::sequence::Key;
-use super::{Element, ElementKind, Elements, ScoreIndex};
+use super::{ELEMENT_OVERHEAD_BYTES, Element, ElementKind, Elements, ScoreIndex};
 
 /// A sorted set with at least this many members always has a score index.
 const SCORE_INDEX_MEMBERS_MIN: usize = 64;
@@ -44,6 +44,16 @@ impl Elements {
         if self.len(ElementKind::Stream) >= PENDING_INDEX_ELEMENTS_MIN {
             self.pending_index();
         }
+    }
+
+    /// Like [`Elements::bytes`], with the indexes that a collection of this size must have.
+    pub(crate) fn bytes_with_indexes(&self) -> usize {
+        let indexed = [
+            (ElementKind::SortedSet, SCORE_INDEX_MEMBERS_MIN),
+            (ElementKind::Stream, PENDING_INDEX_ELEMENTS_MIN),
+        ];
+        let counts = indexed.into_iter().map(|(kind, min)| Some(self.len(kind)).filter(|len| *len >= min));
+        self.bytes + counts.flatten().sum::<usize>() * ELEMENT_OVERHEAD_BYTES
     }
 
     /// Begins a bulk load: defers building the indexes until [`Elements::end_bulk_load`].

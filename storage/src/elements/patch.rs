@@ -182,7 +182,7 @@ impl Patch {
 /// Parses the content of the element `id` from the front of `bytes`. The content is preceded by a varint,
 /// which is the content's length plus 1, or 0 for a tombstone. Returns the content and the remaining bytes,
 /// or `None` if the content is malformed.
-pub(crate) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+pub(super) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, tail) = varint::take(bytes)?;
     let length = usize::try_from(length).ok()?;
     let (content, tail) = tail.split_at_checked(length.saturating_sub(1))?;

@@ -15,9 +15,10 @@
 
 use std::ops::Range;
 
-use super::sequence::{Item, Key, Sequence};
+use super::sequence::{Codec, Item, Key, Sequence};
 use super::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 use crate::varint;
+use crate::wire::{Malformed, Reader};
 
 /// The bits of an item that hold the time and the sequence number of a pending entry's ID.
 pub const PENDING_MS_BITS: u32 = 44;
@@ -63,11 +64,23 @@ impl PendingListId {
 
 /// An entry of the index. The order of the fields is the sort order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct IndexEntry {
+pub(super) struct IndexEntry {
     list: PendingListId,
     entry_id: u128,
     /// The [`ElementId::raw`] of the pending entry.
     raw: u128,
+}
+
+impl Codec for IndexEntry {
+    fn encode(&self, out: &mut Vec<u8>) {
+        [self.list.0, self.entry_id, self.raw]
+            .iter()
+            .for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<IndexEntry, Malformed> {
+        Ok(IndexEntry { list: PendingListId(reader.u128()?), entry_id: reader.u128()?, raw: reader.u128()? })
+    }
 }
 
 impl Item for IndexEntry {
@@ -128,7 +141,7 @@ impl Element {
 
 /// The lists of pending entries of all consumer groups of a stream. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(super) struct PendingIndex(Sequence<IndexEntry>);
+pub(super) struct PendingIndex(pub(super) Sequence<IndexEntry>);
 
 impl PendingIndex {
     /// Adds `element`. All other elements of `live` must be in the index.

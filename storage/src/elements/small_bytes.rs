@@ -16,6 +16,13 @@ pub(super) enum SmallBytes {
     Long(Arc<[u8]>),
 }
 
+impl SmallBytes {
+    /// The size of the separate allocation, if there is one.
+    pub(super) fn heap_bytes(&self) -> usize {
+        if let SmallBytes::Long(bytes) = self { bytes.len() + 2 * size_of::<usize>() } else { 0 }
+    }
+}
+
 impl From<&[u8]> for SmallBytes {
     fn from(content: &[u8]) -> SmallBytes {
         let mut bytes = [0; INLINE_BYTES_MAX];

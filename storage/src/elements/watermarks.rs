@@ -14,10 +14,11 @@
 
 use std::collections::BTreeMap;
 
-use super::sequence::Item;
+use super::sequence::{Codec, Item};
 use super::small_bytes::SmallBytes;
 use super::{Element, ElementId, ElementKind, Elements, StreamTrim};
 use crate::version::Version;
+use crate::wire::{Malformed, Reader};
 
 /// The position that divides a list: elements pushed on the right have this position or a greater one, and
 /// elements pushed on the left have a smaller one.
@@ -31,6 +32,16 @@ pub(super) struct TrimWatermark {
     /// For a list, this is the outermost position that the watermark covers, as a big-endian `u64`. For a
     /// stream, see [`StreamTrim::content`](super::StreamTrim).
     pub(super) content: SmallBytes,
+}
+
+impl Codec for TrimWatermark {
+    fn encode(&self, out: &mut Vec<u8>) {
+        Element { id: self.id, version: self.version, content: self.content.clone() }.encode(out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<TrimWatermark, Malformed> {
+        Element::decode(reader).map(|Element { id, version, content }| TrimWatermark { id, version, content })
+    }
 }
 
 impl Item for TrimWatermark {

@@ -136,6 +136,12 @@ impl MemoryDisk {
         self.state.write().entries_mut(Family::Dirty).clear();
     }
 
+    /// Passes the key and the value of each entry of the `pages` column family to `edit`, and deletes the entry
+    /// unless `edit` returns `true`. Tests use this to damage the derived data of paged collections.
+    pub fn edit_page_entries(&self, mut edit: impl FnMut(&[u8], &mut Vec<u8>) -> bool) {
+        self.state.write().entries_mut(Family::Pages).retain(|key, value| edit(key, value));
+    }
+
     /// Sets whether the disk is *cold*, which means that none of its data is cached. Memory-only reads then
     /// report that they would need disk I/O.
     pub fn set_cold(&self, is_cold: bool) {

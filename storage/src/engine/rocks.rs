@@ -1,5 +1,7 @@
 //! The RocksDB engine.
 
+mod backlog;
+mod errors;
 mod flush_watchdog;
 mod iterator_pool;
 mod manifest;
@@ -25,6 +27,7 @@ use rocksdb::{
 
 use crate::disk_space::DiskSpace;
 use crate::encode::first_key_of_prefix;
+use crate::engine::rocks::errors::{closed_error, open_error, path_error, read_only_error, storage_error};
 use crate::engine::rocks::flush_watchdog::with_flush_watchdog;
 use crate::engine::rocks::iterator_pool::IteratorPool;
 use crate::engine::{Cursor, Engine, FinishSalvage, Tier, Visitor, WalkResult, walk};
@@ -47,11 +50,6 @@ const MEMTABLE_LIMIT_FACTOR: usize = 4;
 /// How long to wait for a manual compaction, a checkpoint or a salvage to end before reopening the database.
 /// A short wait is enough, because an operation that has filled the disk is about to fail.
 const MAINTENANCE_WAIT_MAX: Duration = Duration::from_secs(1);
-
-/// The RocksDB error messages that are taken to mean that the disk is full. The second message says only that
-/// an earlier write failed. Treating it as a full disk hides no error, because the real cause was already
-/// reported to the caller of that earlier write.
-const NO_SPACE_MESSAGES: [&str; 2] = ["No space left on device", "Writer has previous error"];
 
 /// An engine that stores its entries in a RocksDB database.
 pub(crate) struct RocksEngine {
@@ -279,14 +277,6 @@ impl RocksEngine {
     }
 }
 
-fn read_only_error() -> StorageError {
-    StorageError::Full { detail: "the database is read-only until it is reopened".into() }
-}
-
-fn closed_error() -> StorageError {
-    StorageError::Failed { detail: "the database is closed".into() }
-}
-
 fn family(db: &DB, family: Family) -> Result<impl AsColumnFamilyRef + '_, StorageError> {
     db.cf_handle(family.name())
         .ok_or_else(|| StorageError::corrupt(format!("column family {} is missing", family.name())))
@@ -308,6 +298,17 @@ impl Engine for RocksEngine {
 
     fn wait_for_flush_backlog(&self) -> Result<(), StorageError> {
         self.limit_memtables(&*self.database()?, tuning::PENDING_FLUSHES_MAX - 1)
+    }
+
+    fn throttle_page_writes(&self) {
+        backlog::throttle(|| self.database().is_ok_and(|db| backlog::is_backlogged(&db, Family::Pages)));
+    }
+
+    fn compact_family(&self, column_family: Family) -> Result<(), StorageError> {
+        let (_maintenance_guard, db) = self.begin_maintenance()?;
+        let (handle, options) = (family(&db, column_family)?, tuning::manual_compaction_options());
+        with_flush_watchdog(&db, || db.compact_range_cf_opt(&handle, None::<&[u8]>, None::<&[u8]>, &options));
+        Ok(())
     }
 
     fn walk_key(
@@ -462,9 +463,7 @@ impl Engine for RocksEngine {
 
     fn compact(&self, range: PrefixRange) -> Result<(), StorageError> {
         let (maintenance_guard, db) = self.begin_maintenance()?;
-        let mut options = rocksdb::CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::ForceOptimized);
+        let options = tuning::manual_compaction_options();
         let background_error_count = || int_property(&db, properties::BACKGROUND_ERRORS);
         let errors_before = background_error_count();
         with_flush_watchdog(&db, || {
@@ -563,31 +562,4 @@ fn family_names(dir: &Path) -> Vec<String> {
         }
     }
     names
-}
-
-fn path_error(path: &Path, error: &std::io::Error) -> StorageError {
-    StorageError::Failed { detail: format!("{}: {error}", path.display()) }
-}
-
-fn open_error(error: &rocksdb::Error, dir: &Path) -> StorageError {
-    let text = error.to_string();
-    if text.contains("While lock file") || text.contains("lock hold by current process") {
-        return StorageError::InUse { dir: dir.to_path_buf() };
-    }
-    classify_error(&error.kind(), text)
-}
-
-fn storage_error(error: rocksdb::Error) -> StorageError {
-    classify_error(&error.kind(), error.into_string())
-}
-
-/// RocksDB's C API returns errors only as text. A full disk and a held lock both have the kind `IOError`.
-fn classify_error(kind: &ErrorKind, detail: String) -> StorageError {
-    match kind {
-        ErrorKind::Corruption => StorageError::corrupt(detail),
-        ErrorKind::IOError if NO_SPACE_MESSAGES.iter().any(|text| detail.contains(text)) => {
-            StorageError::Full { detail }
-        }
-        _ => StorageError::Failed { detail },
-    }
 }

@@ -58,9 +58,9 @@ impl<'a> LargeKeyReader<'a> {
         Ok(LargeKeyReader { engine, key_prefix, base })
     }
 
-    /// The version up to which elements are superseded.
-    pub(crate) fn base(&self) -> Version {
-        self.base
+    /// Reads a record with only those elements that apply to the whole key.
+    pub(crate) fn read_head(&self, strings: IncludeStrings) -> Result<RecordAssembler, StorageError> {
+        self.scan(strings, ElementId::REWRITTEN, |_, _, _| ElementAction::Stop)
     }
 
     /// Reads the key's record. Elements that apply to the whole key, such as the one that holds its expiry,

@@ -11,24 +11,21 @@
 //! `omitted kinds` is a bit mask with one bit per [`ElementKind`]. A bit is set if the key has elements of
 //! that kind that the record leaves out.
 
-use super::{ELEMENTS_MARKER, Record, version_at};
-use crate::elements::{ElementId, ElementKind, Elements, take_content};
-use crate::varint;
-use crate::wire::put_version;
+use std::ops::ControlFlow;
 
-/// Length of the fixed-size fields of an encoded element: its ID and its version.
-const FIXED_BYTES: usize = 1 + 16 + 16;
+use super::{ELEMENTS_MARKER, Record};
+use crate::elements::{Elements, put_element_row, read_element_row};
+use crate::version::Hlc;
+use crate::wire::Reader;
 
 pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
     let mut out = vec![ELEMENTS_MARKER, elements.omitted_kinds()];
     out.extend_from_slice(&u32::try_from(head.len()).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(head);
-    for (id, version, content) in elements.rows() {
-        id.put(&mut out);
-        put_version(&mut out, version);
-        varint::put(&mut out, content.map_or(0, |content| content.len() as u64 + 1));
-        out.extend_from_slice(content.unwrap_or_default());
-    }
+    let _ = elements.for_each_row_since(Hlc::ZERO, |id, version, content| {
+        put_element_row(&mut out, id, version, content);
+        ControlFlow::Continue(())
+    });
     out
 }
 
@@ -36,7 +33,7 @@ pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
 pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
     let ([_, omitted_kinds], rest) = bytes.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
-    let (head, mut rest) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
+    let (head, rows) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
     if head.first() == Some(&ELEMENTS_MARKER) {
         return None;
     }
@@ -46,16 +43,10 @@ pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
     // only merged and never need that index, so `end_bulk_load` is deliberately not called. The index is
     // built on first use instead.
     elements.begin_bulk_load();
-    while !rest.is_empty() {
-        let (fixed_fields, tail) = rest.split_at_checked(FIXED_BYTES)?;
-        let (&kind, raw_id) = fixed_fields.split_first()?;
-        let id = ElementId {
-            kind: ElementKind::from_code(kind)?,
-            raw: u128::from_be_bytes(*raw_id.first_chunk()?),
-        };
-        let (content, tail) = take_content(id, tail)?;
-        elements.put(id, version_at(fixed_fields, 17)?, content);
-        rest = tail;
+    let reader = &mut Reader::new(rows);
+    while !reader.is_empty() {
+        let (id, version, content) = read_element_row(reader).ok()?;
+        elements.put(id, version, content);
     }
     (!elements.is_empty()).then(|| record.with_elements(elements))
 }

@@ -100,7 +100,7 @@ impl Record {
     #[must_use]
     pub fn detach_from_cache(self) -> Record {
         match self.collection() {
-            Some(shared_collection) if self.assembled_bytes() / 2 > self.bytes() => {
+            Some(shared_collection) if !self.is_paged() && self.assembled_bytes() / 2 > self.bytes() => {
                 let copy = Arc::new(Collection::clone(shared_collection));
                 self.with_collection(Some(copy))
             }

@@ -39,7 +39,7 @@ impl Checkpoint {
         };
         let flush_versions = crate::flush_version::FlushVersions::default();
         let engine = crate::engine::rocks::RocksEngine::open_read_only(&options, flush_versions.clone())?;
-        Store::from_engine(Box::new(engine), flush_versions, &options).map(Checkpoint)
+        Store::from_engine(std::sync::Arc::new(engine), flush_versions, &options).map(Checkpoint)
     }
 
     /// Whether `slot` was complete when the checkpoint was created: none of its rows was known to be lost.

@@ -3,10 +3,10 @@
 use std::sync::atomic::{Ordering, fence};
 
 use super::Store;
-use crate::batch::{Batch, StagedRow};
+use super::paged::PagedRows;
+use crate::batch::{Batch, ParsedRow};
 use crate::cache;
 use crate::changes::KeyChange;
-use crate::encode::{assemble_row, decode_row_key, decode_row_value};
 use crate::error::StorageError;
 use crate::key::{KeyRef, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 use crate::options::FsyncPolicy;
@@ -82,7 +82,7 @@ impl Store {
         let (mut rejected_rows, own_actor) = (self.rejected_rows.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for staged_row in chunks.flatten() {
-            if let Some(ParsedRow { row, .. }) = parse_staged_row(&staged_row)
+            if let Some(ParsedRow { row, .. }) = staged_row.parse()
                 && let Cell::Counter { actor } | Cell::Siblings { actor } = row.cell
                 && own_actor.is_some_and(|own_actor| is_same_process(actor, own_actor))
             {
@@ -139,6 +139,7 @@ impl Store {
 
     fn write_rows(&self, batch: &mut Batch) -> Result<(), StorageError> {
         batch.begin_in_cache(&self.cache);
+        let paged_rows = self.begin_paged_commits(batch);
         let pending_dirty_marks = self.tree.begin_commit(batch);
         if self.space.record_write(batch.bytes()) {
             self.space.update(self.engine.disk_space(), None);
@@ -157,31 +158,38 @@ impl Store {
         if let Err(StorageError::Full { .. }) = write_result {
             batch.abandon_in_cache(&self.cache);
         }
+        if write_result.is_err() {
+            self.abandon_paged_commits(&paged_rows);
+        }
         write_result.map_err(|error| self.handle_write_error(&error))?;
         let _in_flight_guard = pending_dirty_marks.confirm_written();
         self.commits.fetch_add(1, Ordering::Relaxed);
         self.rows_committed.fetch_add(batch.len() as u64, Ordering::Relaxed);
-        self.apply_to_memory(batch);
+        self.apply_to_memory(batch, paged_rows);
         Ok(())
     }
 
-    /// Applies the written rows of `batch` to the row cache and the key counts.
-    fn apply_to_memory(&self, batch: &mut Batch) {
+    /// Applies the written rows of `batch` to the row cache, the paged collections and the key counts.
+    fn apply_to_memory(&self, batch: &mut Batch, mut paged_rows: PagedRows) {
         self.newest.fetch_max(batch.newest_timestamp().0, Ordering::SeqCst);
         let visibility = self.visibility();
-        let mut expiry_transitions = Vec::new();
+        let mut expiry_transitions = self.finish_paged_commits(&mut paged_rows, &visibility);
+        let (mut paged_indexes, mut indexes) = (paged_rows.indexes.into_iter().peekable(), 0..);
         let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         let mut committer = self.cache.committer();
         for chunk in chunks {
             self.prefetch_for_write(chunk.clone().map(|staged_row| staged_row.hash));
-            for staged_row in chunk {
-                let Some(ParsedRow { row, is_in_parts }) = parse_staged_row(&staged_row) else {
+            for (staged_row, index) in chunk.zip(&mut indexes) {
+                let Some(ParsedRow { row, is_in_parts }) = staged_row.parse() else {
                     continue;
                 };
                 if matches!(row.cell, Cell::Register | Cell::Patch) {
                     self.timestamp_bounds.record_write(staged_row.hash, row.version.hlc);
                 }
-                let expiry_transition = if is_in_parts {
+                let expiry_transition = if paged_indexes.next_if_eq(&index).is_some() {
+                    committer.finish_uncached(staged_row.hash, &row);
+                    None
+                } else if is_in_parts {
                     committer.finish_long_string(
                         staged_row.hash,
                         staged_row.lease,
@@ -192,7 +200,7 @@ impl Store {
                     committer.finish(staged_row.hash, staged_row.lease, &row, &visibility, scratch)
                 };
                 if let Some(previous) = expiry_transition.and_then(|transition| transition.before) {
-                    self.expiry_log.record_write(&row, previous);
+                    self.expiry_log.record_write(row.key, row.version, previous);
                 }
                 expiry_transitions
                     .extend(expiry_transition.map(|transition| (row.key.slot(), row.key.db, transition)));
@@ -207,25 +215,9 @@ impl Store {
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged_row| {
-            let Row { key, version, .. } = parse_staged_row(&staged_row)?.row;
+            let Row { key, version, .. } = staged_row.parse()?.row;
             Some(KeyChange { db: key.db, key: key.key.to_vec(), version })
         }));
         self.key_counts.apply(&expiry_transitions, &visibility.flush_versions);
     }
-}
-
-/// A row of a batch, decoded from the form in which it is written to the engine.
-struct ParsedRow<'a> {
-    /// Only the top 32 bits of the key's ring position are set.
-    row: Row<'a>,
-    /// Whether the value is a long string, which is stored in separate parts instead of in the row.
-    is_in_parts: bool,
-}
-
-/// Decodes `staged_row`. The result is always `Some`, because the bytes come from the batch's own encoder.
-fn parse_staged_row<'a>(staged_row: &StagedRow<'a>) -> Option<ParsedRow<'a>> {
-    let (decoded_key, value) =
-        (decode_row_key(staged_row.key).ok()?, decode_row_value(staged_row.value).ok()?);
-    let key = KeyRef::at_position(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
-    Some(ParsedRow { row: assemble_row(key, &decoded_key, &value), is_in_parts: value.long_string_len > 0 })
 }

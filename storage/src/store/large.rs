@@ -1,27 +1,16 @@
-//! A *large* collection has so many elements that most reads do not wait for it to be loaded from disk. This
-//! module loads such a collection into the row cache, and lets anti-entropy compare and read a collection
-//! that is not loaded.
+//! Lets anti-entropy compare and read a *large* collection, one that may not fit in memory, from its rows.
 
 use std::cell::RefCell;
-use std::iter;
-
-use parking_lot::MutexGuard;
 
 use super::Store;
-use crate::cache::Lookup;
 use crate::elements::{BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_OVERHEAD_BYTES, ElementId};
-use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::read::IncludeStrings;
-use crate::read::large::{ElementAction, LargeKeyReader};
+use crate::read::large::ElementAction;
 use crate::record::Record;
 use crate::scan::{self, Detail, ScanSpec};
 use crate::tree::PrefixRange;
-use crate::version::Version;
-
-/// Maximum number of keys that are remembered as large collections.
-const LARGE_KEYS_MAX: usize = 10_000;
 
 /// A page of a key's elements, together with the rows that apply to the whole collection, such as its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,91 +21,6 @@ pub struct ElementsPage {
 }
 
 impl Store {
-    /// Loads the collection `key` into the row cache, if it fits and no other load is in progress. May take
-    /// seconds.
-    pub fn warm_cache(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
-        self.load_lock
-            .try_lock()
-            .map_or(Ok(()), |load_guard| self.load_if_it_fits(key, &load_guard).map(drop))
-    }
-
-    /// Whether the whole record of `key` fits in the row cache's memory budget. May load the key to find out,
-    /// which can take seconds.
-    pub fn fits_in_memory(&self, key: KeyRef<'_>) -> Result<bool, StorageError> {
-        Ok(self.read_unless_large(key, false)?.is_some()
-            || self.load_if_it_fits(key, &self.load_lock.lock())?)
-    }
-
-    fn load_if_it_fits(
-        &self,
-        key: KeyRef<'_>,
-        load_guard: &MutexGuard<'_, ()>,
-    ) -> Result<bool, StorageError> {
-        let base_when_too_large = self.large_keys.lock().get(&key.hash64()).copied().flatten();
-        // The collection did not fit when its register had the version `base_when_too_large`. Try again only
-        // if that version has changed: the key was then deleted or replaced, and the new collection may be
-        // smaller.
-        if base_when_too_large.is_some()
-            && base_when_too_large == Some(self.open_large_key_reader(key)?.base())
-        {
-            return Ok(false);
-        }
-        Ok(self.load(key, load_guard, self.cache.loadable_bytes_max())?.is_some())
-    }
-
-    /// Loads a large collection; `None` if it exceeds `bytes_max`. Only one load runs at a time, to limit
-    /// memory use.
-    pub(super) fn load(
-        &self,
-        key: KeyRef<'_>,
-        _load_guard: &MutexGuard<'_, ()>,
-        bytes_max: usize,
-    ) -> Result<Option<Record>, StorageError> {
-        if let Lookup::Hit(_) = self.cache.get(key) {
-            // Another thread loaded it first.
-            return self.read_tier(key, Tier::Disk, IncludeStrings::All);
-        }
-        self.cache.begin_loading(key);
-        let read_result = self.read_up_to(key, bytes_max);
-        let Ok(Some(record)) = read_result else {
-            self.cache.cancel_loading(key.hash64());
-            return read_result;
-        };
-        let record = self.cache.end_loading(key, record);
-        // Forget that the key is large: by the time its cache entry is evicted, the collection may have
-        // shrunk.
-        self.large_keys.lock().remove(&key.hash64());
-        Ok(Some(self.apply_visibility(key, record)))
-    }
-
-    fn read_up_to(&self, key: KeyRef<'_>, bytes_max: usize) -> Result<Option<Record>, StorageError> {
-        let (reader, mut bytes) = (self.open_large_key_reader(key)?, 0);
-        let assembler = reader.scan(IncludeStrings::All, ElementId::FIRST, |_, _, content| {
-            bytes += row_bytes(content);
-            if bytes > bytes_max { ElementAction::Stop } else { ElementAction::Keep }
-        })?;
-        self.incomplete_slots.check(iter::once(key.slot()))?;
-        if bytes > bytes_max {
-            self.record_large_key(key, Some(reader.base()));
-            return Ok(None);
-        }
-        Ok(Some(assembler.into_record()))
-    }
-
-    /// Remembers that `key` is a large collection. If the collection did not fit in the row cache,
-    /// `base_when_too_large` is the version of its register at that time.
-    pub(super) fn record_large_key(&self, key: KeyRef<'_>, base_when_too_large: Option<Version>) {
-        let mut large_keys = self.large_keys.lock();
-        if large_keys.len() >= LARGE_KEYS_MAX {
-            large_keys.clear();
-        }
-        large_keys.insert(key.hash64(), base_when_too_large);
-    }
-
-    pub(super) fn open_large_key_reader(&self, key: KeyRef<'_>) -> Result<LargeKeyReader<'_>, StorageError> {
-        LargeKeyReader::open(self.engine.as_ref(), key, self.flush_versions.for_db(key.db))
-    }
-
     /// The database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`; `None` if the
     /// store has no rows of such a key. May block on disk I/O.
     pub fn find_key_by_hash(

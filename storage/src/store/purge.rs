@@ -164,21 +164,28 @@ impl Store {
     ) -> Result<(), StorageError> {
         for (db, name) in candidates {
             let key = KeyRef::new(*db, name);
-            let mut purgeable = PurgeableRows { has_more: true, ..PurgeableRows::default() };
-            while std::mem::take(&mut purgeable).has_more {
+            let (mut purgeable, rows_purged_before) =
+                (PurgeableRows { has_more: true, ..PurgeableRows::default() }, step.rows_purged);
+            while purgeable.has_more {
+                let found = std::cell::Cell::new(PurgeableRows::default());
                 let add_deletions = |batch: &mut Batch| {
-                    purgeable = self.find_purgeable_rows(key, watermark, batch)?;
-                    Ok(())
+                    self.find_purgeable_rows(key, watermark, batch).map(|rows| found.set(rows))
                 };
-                let removal_result = self
-                    .remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, |batch| self.write_unsynced(batch))?;
+                let write = |batch: &mut Batch| match found.get().is_dead {
+                    true => self.write_and_drop_pages(key, batch, |batch| self.write_unsynced(batch)),
+                    false => self.write_unsynced(batch),
+                };
+                let removal_result = self.remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, write)?;
                 step.keys_skipped += usize::from(removal_result.is_none());
                 if removal_result != Some(true) {
                     break;
                 }
+                purgeable = found.get();
                 step.rows_purged += purgeable.row_count;
                 step.keys_purged += usize::from(purgeable.is_dead);
-                self.large_keys.lock().remove(&key.hash64());
+            }
+            if step.rows_purged > rows_purged_before {
+                self.purge_pages(key, watermark)?;
             }
         }
         Ok(())

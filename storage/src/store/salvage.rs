@@ -4,16 +4,11 @@
 
 use super::Store;
 use crate::batch::Batch;
-use crate::elements::ElementId;
-use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::hints;
 use crate::incomplete;
-use crate::key::{KeyRef, Projection, Slot};
-use crate::read::large::ElementAction;
-use crate::read::{IncludeStrings, RecordAssembler};
-use crate::record::Record;
+use crate::key::Slot;
 use crate::slots::{SlotRange, SlotSet};
 use crate::stats::CorruptionStats;
 use crate::version::Hlc;
@@ -57,7 +52,9 @@ impl Store {
             // If a row was lost, an older version of it may become visible again, which changes the key
             // counts.
             self.invalidate_key_counts();
-            self.write_incomplete(&incomplete_slots, &SlotSet::all(), replace_database)
+            self.write_incomplete(&incomplete_slots, &SlotSet::all(), |batch| {
+                self.paged.drop_collections(&self.paged.all(), batch, replace_database)
+            })
         })?;
         Ok(lost_slots)
     }
@@ -101,96 +98,5 @@ impl Store {
             self.incomplete_slots.install(incomplete_slots);
             write(batch).inspect_err(|_| self.incomplete_slots.install(SlotSet::clone(&current)))
         })
-    }
-
-    /// The local record of `key`, even if its slot is incomplete. Repair uses this method while it restores
-    /// the missing rows, and a primary to read the cells that only it writes. May block on disk I/O. Like
-    /// [`Store::read_unless_large`], returns `None` for a large collection that would have to be loaded from
-    /// disk.
-    pub fn read_even_if_incomplete(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
-        if self.is_complete(key.slot()) {
-            return self.read_unless_large(key, true);
-        }
-        let assembler = match key.projection {
-            Projection::Elements(ids) => Some(self.open_large_key_reader(key)?.read_projection(ids)?),
-            _ => self.read_from_engine(key, Tier::Disk, IncludeStrings::All)?,
-        };
-        Ok(assembler.map(RecordAssembler::into_record).map(|record| self.apply_visibility(key, record)))
-    }
-
-    /// Like [`Store::read_even_if_incomplete`], but also loads a large collection, which can take seconds.
-    /// The record of an incomplete slot does not enter the row cache.
-    pub fn load_even_if_incomplete(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        if self.is_complete(key.slot()) {
-            return self.read(key);
-        }
-        if let Some(record) = self.read_even_if_incomplete(key)? {
-            return Ok(record);
-        }
-        let (_load_guard, reader) = (self.load_lock.lock(), self.open_large_key_reader(key)?);
-        let assembler = reader.scan(IncludeStrings::All, ElementId::FIRST, |_, _, _| ElementAction::Keep)?;
-        Ok(self.apply_visibility(key, assembler.into_record()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::MemoryDisk;
-    use crate::options::StoreOptions;
-    use crate::row::{Body, Cell, Row};
-    use crate::version::{UnixMillis, Version};
-
-    #[test]
-    fn the_row_cache_serves_no_read_of_an_incomplete_slot() {
-        let (store, old_key, new_key) = (Store::in_memory(), KeyRef::new(0, b"old"), KeyRef::new(0, b"new"));
-        let write = |key| {
-            let (mut batch, version) = (store.batch(), Version { hlc: Hlc(1), node: 1 });
-            batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") });
-            store.commit(&mut batch).unwrap();
-        };
-        write(old_key);
-        store.read(old_key).unwrap();
-        store.mark_incomplete(&SlotSet::all()).unwrap();
-        write(new_key);
-        for key in [old_key, new_key] {
-            assert!(matches!(store.try_read(key), Err(StorageError::Incomplete)));
-            assert!(matches!(store.read(key), Err(StorageError::Incomplete)));
-        }
-    }
-
-    #[test]
-    fn an_incomplete_slot_becomes_readable_once_its_repair_mark_is_cleared() {
-        let disk = MemoryDisk::new();
-        let open = || {
-            let options = StoreOptions { row_cache_bytes: 0, ..StoreOptions::new("") };
-            Store::open_memory(&disk, &options).unwrap()
-        };
-        let store = open();
-        let (a, b) = (KeyRef::new(0, b"a"), KeyRef::new(0, b"b"));
-        let mut batch = store.batch();
-        for key in [a, b] {
-            let version = Version { hlc: Hlc(1), node: 1 };
-            batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") });
-        }
-        store.commit(&mut batch).unwrap();
-        let slots = SlotSet::from_ranges(&[SlotRange { first: a.slot(), last: a.slot() }]);
-        store.mark_incomplete(&slots).unwrap();
-        drop(store);
-        disk.crash(0);
-        let store = open();
-        assert!(store.read(a).is_err() && store.try_read(a).is_err());
-        assert!(store.read(b).is_ok() && store.read_even_if_incomplete(a).is_ok());
-        assert!(store.scan(None, 0, 1 << 32, 10, 1_000, true).is_err());
-        assert!(store.count_keys(&SlotSet::all(), UnixMillis(0)).is_err());
-        let marks = store.repair_marks().unwrap();
-        // The slot is declared incomplete again after `marks` was listed, so clearing `marks` must leave it
-        // incomplete.
-        store.mark_incomplete(&slots).unwrap();
-        store.clear_repair_marks(&marks).unwrap();
-        assert!(store.read(a).is_err());
-        store.clear_repair_marks(&store.repair_marks().unwrap()).unwrap();
-        assert!(store.read(a).is_ok() && store.repair_marks().unwrap().is_empty());
-        assert_eq!(store.corruption_stats().incomplete_slots, 0);
     }
 }

@@ -26,6 +26,7 @@ impl Store {
     /// just before the store is dropped or the process exits. A later write is not lost, but makes the next start as
     /// slow as after a crash. So does an error. May block.
     pub fn shut_down(&self) -> Result<(), StorageError> {
+        self.checkpoint_before_shutdown();
         self.engine.shut_down(&|| {
             self.tree.await_commits(true);
             let state = DerivedState {

@@ -97,6 +97,7 @@ impl Store {
             sweep_result.as_deref().unwrap_or_default().iter().copied().chain(std::iter::repeat(None));
         let mut transitions = Vec::new();
         for (due, result) in acquired_entries.into_iter().zip(results) {
+            self.paged.find(KeyRef::new(due.db, &due.key)).inspect(|collection| collection.invalidate_head());
             if sweep_result.is_err() {
                 // It is unknown whether the engine has the swept row, so drop the key from the cache.
                 let key = KeyRef::new(due.db, &due.key);

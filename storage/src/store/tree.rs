@@ -113,7 +113,7 @@ impl Store {
         Visibility {
             flush_versions: self.flush_versions.all(),
             gc_watermarks: self.gc_watermarks.all(),
-            large_collection_threshold: self.large_collection_threshold,
+            large_collection_threshold: self.large_collection_limits.elements_max,
         }
     }
 

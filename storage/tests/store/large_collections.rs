@@ -1,11 +1,11 @@
 //! Tests of *large* collections: those with more elements than a configured threshold. If such a collection
-//! is not in the row cache, only [`Store::read`] waits for all of it to load, and the store's other read
+//! is not in the row cache, only [`Store::load`] waits for its pages to be built, and the faster read
 //! methods return `None`. A read can instead request a *projection*: only the elements that it names.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
-use crate::common::{Disk, commit, contract, delete, read, set};
+use crate::common::{Disk, commit, contract, delete, set};
 use gyre_storage::{
     Cell, ElementId, ElementKind, KeyRef, MeasureRequest, Patch, Projection, Record, Row, SlotSet, Store,
     UnixMillis,
@@ -74,7 +74,7 @@ fn an_uncached_large_collection_is_readable_only_by_a_projection_or_a_blocking_r
         store.read_unless_large(key, true).unwrap().is_none(),
         "a projection is not cached as the whole record"
     );
-    assert_eq!(store.read(key).unwrap().elements().map(|elements| elements.len(ElementKind::Set)), Some(9));
+    assert_eq!(store.load(key).unwrap().elements().map(|elements| elements.len(ElementKind::Set)), Some(9));
     assert!(store.try_read(key).unwrap().is_some(), "the full read has cached the collection");
 }
 
@@ -106,7 +106,7 @@ fn a_projection_is_the_same_whether_it_is_read_from_the_cache_or_from_disk(disk:
         drop(store);
         let from_disk = projections(&disk.open_with(|options| options.row_cache_bytes = 0).unwrap());
         store = open(disk);
-        let whole_record = read(&store, KEY);
+        let whole_record = store.load(KeyRef::new(0, KEY)).unwrap();
         for (from_cache, from_disk) in projections(&store).into_iter().zip(from_disk) {
             assert_eq!((from_cache.digest(), &from_cache), (from_disk.digest(), &from_disk), "{number}");
             assert_eq!(Record::decode(from_cache.encoded()).unwrap(), from_cache);
@@ -160,13 +160,13 @@ fn a_collection_can_be_cached_while_writes_keep_arriving(disk: &Disk) {
         });
         started_receiver.recv().unwrap();
         let is_cached = (0..1_000).any(|_| {
-            store.warm_cache(key).unwrap();
+            store.load(key).unwrap();
             store.try_read(key).unwrap().is_some()
         });
         is_done.store(true, Ordering::SeqCst);
         assert!(is_cached);
     });
-    let from_cache = store.try_read(key).unwrap().unwrap();
+    let from_cache = store.load(key).unwrap().into_resident().unwrap();
     drop(store);
     assert_eq!(open(disk).read(key).unwrap(), from_cache);
 }

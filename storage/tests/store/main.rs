@@ -23,6 +23,7 @@ mod laws;
 mod long_strings;
 #[cfg(feature = "rocksdb")]
 mod memory;
+mod paged;
 mod purge;
 #[cfg(feature = "rocksdb")]
 mod reclaim;

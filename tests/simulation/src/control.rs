@@ -297,6 +297,8 @@ impl Node {
     pub(crate) fn maintain_store(&mut self, env: &mut Env) {
         let Some(Process { store, control, .. }) = &mut self.process else { return };
         store.maintain(0);
+        // A failed write changes the health of the store.
+        let _ = store.maintain_pages();
         let health = StoreHealth::of(store);
         if std::mem::replace(&mut control.reported_store_health, health) != health {
             env.disks_filled += u64::from(health == StoreHealth::Full);

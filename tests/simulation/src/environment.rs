@@ -16,6 +16,7 @@ use gyre_storage::{Hlc, Slot};
 use crate::checkers::forks::ForkChecker;
 use crate::checkers::handoff::HandoffChecker;
 use crate::checkers::journal::Journal;
+use crate::checkers::pages::PageChecker;
 use crate::checkers::receipts::ReceiptChecker;
 use crate::event::Event;
 use crate::history::Key;
@@ -48,6 +49,7 @@ pub(crate) struct Env {
     pub(crate) handoff: HandoffChecker,
     /// Checks that `WAIT` never counts more nodes than have stored a write.
     pub(crate) receipts: ReceiptChecker,
+    pub(crate) pages: PageChecker,
     pub(crate) forks: ForkChecker,
     /// The *planted bug* that is enabled in this run, if any: a deliberate defect that the checkers must
     /// detect.
@@ -133,6 +135,7 @@ impl Env {
             journal: Journal::new(plan),
             handoff: HandoffChecker::default(),
             receipts: ReceiptChecker::default(),
+            pages: PageChecker::default(),
             forks: ForkChecker::new(plan.has_ring_changes),
             bug: plan.bug,
             trace: plan.trace,

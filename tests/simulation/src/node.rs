@@ -532,7 +532,7 @@ impl Node {
 
 /// The record of `key` in `store`, even if the key's slot is incomplete. It is empty if the disk has failed.
 pub(crate) fn stored_record(store: &Store, key: KeyRef<'_>) -> Record {
-    store.load_even_if_incomplete(key).unwrap_or_default()
+    store.read_rows(key).unwrap_or_default()
 }
 
 /// Planted bug: removes all hints from a store, as if they had been kept only in memory.

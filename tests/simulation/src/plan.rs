@@ -453,6 +453,8 @@ impl RunPlan {
             row_cache_bytes: self.row_cache_bytes,
             hint_bytes_max: self.hint_bytes_max.unwrap_or(defaults.hint_bytes_max),
             large_collection_threshold: LARGE_COLLECTION_THRESHOLD,
+            page_cache_bytes: self.row_cache_bytes / 128,
+            page_entries_max: 2,
             ..defaults
         }
     }

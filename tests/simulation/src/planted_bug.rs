@@ -10,7 +10,7 @@ use std::str::FromStr;
 use gyre_cluster::level::Consistency;
 use gyre_cluster::rmw::context::CausalContext;
 use gyre_storage::siblings::Dot;
-use gyre_storage::{Hlc, KeyRef, Record};
+use gyre_storage::{Hlc, KeyRef, MemoryDisk, Record};
 
 use crate::fault::FaultKind;
 
@@ -47,6 +47,10 @@ pub enum PlantedBug {
     /// When its process is killed, a node loses the *dirty marks* that record which parts of its Merkle trees
     /// must be rehashed.
     DirtyMarkLost,
+    /// When its process is killed, a node loses the logs of its paged collections, but not their rows.
+    PageLogLost,
+    /// When its process is killed, a node loses the content of the pages of its collections.
+    PageContentLost,
     /// A node does not notice that it has lost its disk: it reuses an earlier actor ID for counter and sibling
     /// cells, and its slots do not become incomplete.
     ActorReused,
@@ -127,7 +131,7 @@ pub enum PlantedBug {
 
 impl PlantedBug {
     /// All planted bugs.
-    pub const ALL: [PlantedBug; 45] = [
+    pub const ALL: [PlantedBug; 47] = [
         PlantedBug::AckBeforeApply,
         PlantedBug::NoReadRepair,
         PlantedBug::LastArrivalWins,
@@ -141,6 +145,8 @@ impl PlantedBug {
         PlantedBug::SweepAssignsVersions,
         PlantedBug::TreeMissesLeaf,
         PlantedBug::DirtyMarkLost,
+        PlantedBug::PageLogLost,
+        PlantedBug::PageContentLost,
         PlantedBug::ActorReused,
         PlantedBug::ContextTooWide,
         PlantedBug::ContextIgnored,
@@ -191,6 +197,8 @@ impl PlantedBug {
             PlantedBug::SweepAssignsVersions => "sweep-assigns-versions",
             PlantedBug::TreeMissesLeaf => "tree-misses-leaf",
             PlantedBug::DirtyMarkLost => "dirty-mark-lost",
+            PlantedBug::PageLogLost => "page-log-lost",
+            PlantedBug::PageContentLost => "page-content-lost",
             PlantedBug::ActorReused => "actor-reused",
             PlantedBug::ContextTooWide => "context-too-wide",
             PlantedBug::ContextIgnored => "context-ignored",
@@ -327,6 +335,21 @@ impl StoreBug {
 }
 
 impl PlantedBug {
+    /// Applies the effect that this bug has on `disk` when the process is killed, if any.
+    pub(crate) fn damage_in_crash(self, disk: &MemoryDisk) {
+        // `storage/src/paged/layout.rs` describes the keys.
+        let kind_of = |key: &[u8]| key.get(9).copied().filter(|_| key[0] == 2);
+        match self {
+            PlantedBug::DirtyMarkLost => disk.lose_dirty_marks(),
+            PlantedBug::PageLogLost => disk.edit_page_entries(|key, _| kind_of(key) != Some(1)),
+            PlantedBug::PageContentLost => disk.edit_page_entries(|key, value| {
+                value.truncate(if kind_of(key) == Some(2) { 0 } else { usize::MAX });
+                true
+            }),
+            _ => {}
+        }
+    }
+
     /// Whether the bug appears only with tombstone GC.
     pub const fn needs_tombstone_gc(self) -> bool {
         matches!(

@@ -66,34 +66,32 @@ impl SimShell<'_> {
     pub(crate) fn read_store(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
         let record = match completion {
             CompletionTag::OwnCells(_) => self.store.load_even_if_incomplete(key).ok()?,
-            _ => self.store.read(key).ok()?,
+            _ => self.store.load(key).ok()?,
         };
-        self.record_stored_version(key, &record);
+        self.check_read(key, &record);
         Some(self.store_bug.read(key, record))
     }
 
-    /// Records that this node holds `record`, for the checker that verifies the replies to `WAIT`. This is
+    /// Compares `record` with the rows if it was read from pages. Records that this node holds it, for the checker
+    /// that verifies the replies to `WAIT`. This is
     /// done on every read, because anti-entropy stores rows without going through this shell, and the replica
     /// may later acknowledge such a row.
-    fn record_stored_version(&mut self, key: KeyRef<'_>, record: &Record) {
+    fn check_read(&mut self, key: KeyRef<'_>, record: &Record) {
+        self.env.pages.check(self.address.node, self.store, key, record);
         let row = (key.hash64(), record.newest_version());
         self.env.receipts.record_stored(self.address.node, [row], self.env.queue.now());
     }
 
-    /// Declines a read of `key` if the key holds a large collection that is not cached, and the reader has
-    /// asked not to wait for a slow load. In that case, loads the collection into the row cache for later
-    /// reads. Returns whether the read was declined.
+    /// Whether the store declines a read of `key` because the key holds a large collection whose pages have yet to be
+    /// built, and the reader has asked not to wait for that.
     pub(crate) fn decline_large_read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> bool {
         let read = || match completion {
             CompletionTag::OwnCells(_) => self.store.read_even_if_incomplete(key),
             _ => self.store.read_unless_large(key, true),
         };
-        let is_large_and_uncached = key.projection == Projection::WholeIfReady && matches!(read(), Ok(None));
-        if is_large_and_uncached {
-            // Loading fails if the key's slot is incomplete.
-            let _ = self.store.warm_cache(key);
-        }
-        is_large_and_uncached
+        key.projection == Projection::WholeIfReady
+            && matches!(read(), Ok(None))
+            && self.store.needs_full_scan(key)
     }
 
     /// Schedules the commit of the current batch, unless it is already scheduled.
@@ -363,7 +361,7 @@ impl Shell for SimShell<'_> {
 
     fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
         if let Ok(Some(record)) = self.store.try_read(key) {
-            self.record_stored_version(key, &record);
+            self.check_read(key, &record);
             return Some(self.store_bug.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
@@ -414,6 +412,11 @@ impl Shell for SimShell<'_> {
 
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
         self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.address.node));
+        let outcome = match outcome {
+            // The checkers keep the record after its store has crashed.
+            Outcome::Record(record) => Outcome::Record(record.into_resident().expect("reads do not fail")),
+            other => other,
+        };
         self.env.receipts.end(tag, &outcome, receipt, self.env.bug, self.env.queue.now());
         self.env.finished_operations.push((tag, outcome));
     }

@@ -23,7 +23,6 @@ use crate::membership::initial_topology;
 use crate::network::{LinkIndex, Network, Packet};
 use crate::node::{Node, node_id};
 use crate::plan::RunPlan;
-use crate::planted_bug::PlantedBug;
 use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::transactions::{TransactionWorkload, is_transaction_tag};
@@ -193,6 +192,7 @@ impl World {
                 return Err("two different ring plans were decided for one epoch".into());
             }
             let violation = self.violation.take().or_else(|| self.env.journal.take_violation());
+            let violation = violation.or_else(|| self.env.pages.take_violation());
             if let Some(message) = violation.or_else(|| self.env.receipts.take_violation()) {
                 return Err(message);
             }
@@ -355,9 +355,7 @@ impl World {
         self.cache_entries.retain(|(entry_node, _), _| *entry_node != node);
         self.record_outage_start(node);
         self.end_transactions_on_node(node);
-        if self.env.bug == Some(PlantedBug::DirtyMarkLost) {
-            self.nodes[node].disk.lose_dirty_marks();
-        }
+        self.env.bug.inspect(|bug| bug.damage_in_crash(&self.nodes[node].disk));
         for event in self.nodes[node].stop() {
             // All of the node's queued events are discarded. For a client request, the history must also
             // record that the client gets no reply. Transactions were already ended above.

@@ -51,9 +51,10 @@ impl EvaluationCache {
     }
 
     pub(super) fn insert(&mut self, key: KeyRef<'_>, record: Record) {
-        let bytes = |cache: &Self| cache.entries.iter().map(|entry| entry.record.bytes()).sum::<usize>();
+        let bytes =
+            |cache: &Self| cache.entries.iter().map(|entry| entry.record.unpaged_bytes()).sum::<usize>();
         while !self.is_empty()
-            && (self.entries.len() >= RECORDS_MAX || bytes(self) + record.bytes() > BYTES_MAX)
+            && (self.entries.len() >= RECORDS_MAX || bytes(self) + record.unpaged_bytes() > BYTES_MAX)
         {
             self.entries.pop_front();
         }

@@ -6,7 +6,8 @@
 //!
 //! 1. Metadata records, hints and the records of unfinished transactions are copied. If any of them is
 //!    unreadable, the salvage fails. All readable rows are copied; the ranges of ring positions that contain
-//!    unreadable rows are called *gaps*. Derived data (the expiry index and the Merkle trees) is rebuilt.
+//!    unreadable rows are called *gaps*. Derived data (the expiry index, the Merkle trees and the pages of
+//!    collections) is rebuilt.
 //! 2. A gap may also contain rows that have survived in intact files. If other replicas have the data, gaps
 //!    are left empty, because the surviving rows may be older than the lost ones. If there are no other
 //!    replicas, gaps are filled with the surviving rows. To read those rows, the salvage creates a checkpoint

@@ -47,7 +47,13 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 /// least `DELETIONS_TRIGGER` deletions.
 const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
+/// An SST file of pages is compacted if at least this fraction of its entries are deletions.
+const PAGE_DELETIONS_RATIO: f64 = 0.7;
+
 const BLOCK_BYTES: usize = 8 << 10;
+
+/// About the size of one page, so that a lookup decompresses little else.
+const POINT_LOOKUP_BLOCK_BYTES: usize = 2 << 10;
 /// Each time RocksDB has written this many bytes to a file, it asks the OS to start writing them to disk, so
 /// that a later sync does not have gigabytes to write.
 const SYNC_STEP_BYTES: u64 = 1 << 20;
@@ -84,6 +90,7 @@ impl Tuning {
             _ if name == Family::Rows.name() => self.row_family_options(),
             _ if name == Family::Expiry.name() => self.expiry_family_options(),
             _ if name == Family::Dirty.name() => self.common_options(SMALL_MEMTABLE_BYTES, DIRTY_MARK_BITS),
+            _ if name == Family::Pages.name() => self.page_family_options(),
             _ => self.common_options(SMALL_MEMTABLE_BYTES, u32::BITS),
         }
     }
@@ -121,19 +128,39 @@ impl Tuning {
         options
     }
 
-    /// The options that all column families share, with memtables of `bytes_per_memtable` each. See
+    /// Pages are read by point lookups, and their keys do not begin with a ring position. Each page is deleted soon
+    /// after its content changes, so deletions are compacted early.
+    fn page_family_options(&self) -> Options {
+        let memtable_bytes = (self.memtable_bytes / 2).max(ROW_MEMTABLE_BYTES_MIN);
+        let mut options = self.with_common_options(Options::default(), memtable_bytes, true);
+        options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
+        options.add_compact_on_deletion_collector_factory(0, 0, PAGE_DELETIONS_RATIO);
+        options
+    }
+
+    /// The options of a column family whose keys begin with a ring position, or that is small. See
     /// [`bucketed_memtable_options`] for `position_bits`.
     fn common_options(&self, bytes_per_memtable: usize, position_bits: u32) -> Options {
-        let mut options = match self.memtable {
+        let options = match self.memtable {
             Memtable::Buckets => bucketed_memtable_options(bytes_per_memtable, position_bits),
             Memtable::SkipList => Options::default(),
         };
+        self.with_common_options(options, bytes_per_memtable, false)
+    }
+
+    /// Adds the settings that all column families share to `options`.
+    fn with_common_options(
+        &self,
+        mut options: Options,
+        bytes_per_memtable: usize,
+        has_point_lookups: bool,
+    ) -> Options {
         options.set_write_buffer_size(bytes_per_memtable);
         let mut table_options = BlockBasedOptions::default();
         table_options.set_block_cache(&self.cache);
-        table_options.set_block_size(BLOCK_BYTES);
+        table_options.set_block_size(if has_point_lookups { POINT_LOOKUP_BLOCK_BYTES } else { BLOCK_BYTES });
         table_options.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
-        table_options.set_whole_key_filtering(false);
+        table_options.set_whole_key_filtering(has_point_lookups);
         // On a large store, the indexes and filters do not fit in the block cache. A read then loads one partition
         // of 4 KiB from each, instead of a megabyte.
         table_options.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
@@ -175,6 +202,13 @@ fn database_options(options: &StoreOptions) -> Options {
     database_options.set_max_log_file_size(LOG_BYTES_MAX);
     database_options.set_keep_log_file_num(LOG_FILES_MAX);
     database_options
+}
+
+pub(super) fn manual_compaction_options() -> rocksdb::CompactOptions {
+    let mut options = rocksdb::CompactOptions::default();
+    options.set_exclusive_manual_compaction(false);
+    options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::ForceOptimized);
+    options
 }
 
 fn saturating_i32(number: usize) -> i32 {

@@ -14,6 +14,7 @@ pub(crate) mod journal;
 mod key;
 mod linearizability;
 mod order;
+pub(crate) mod pages;
 pub(crate) mod quorum;
 pub(crate) mod receipts;
 mod rmw;

@@ -1,0 +1,97 @@
+//! Records of [paged collections](crate::paged).
+
+use std::num::NonZeroU64;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::Record;
+use crate::elements::{ELEMENT_OVERHEAD_BYTES, Elements, with_page_reads};
+use crate::error::StorageError;
+use crate::version::Hlc;
+
+/// Identifies one read of a paged collection. A read with a higher number includes all rows of earlier reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SnapshotId {
+    pub(crate) collection: u64,
+    pub(crate) number: NonZeroU64,
+}
+
+impl Record {
+    /// Whether the elements are read from disk on demand. If so, they may be accessed only within
+    /// [`with_page_reads`] or [`with_cached_pages`](crate::with_cached_pages). The record's
+    /// type, length, expiry, versions and digests are always in memory.
+    #[inline]
+    pub fn is_paged(&self) -> bool {
+        self.elements().is_some_and(Elements::is_paged)
+    }
+
+    /// Like [`Record::bytes`], but without the elements of a paged record, which the store accounts for.
+    pub fn unpaged_bytes(&self) -> usize {
+        if self.is_paged() { self.head().len() } else { self.bytes() }
+    }
+
+    /// An estimate of the memory in the pages that were modified, in this record or before it was read.
+    pub fn modified_page_bytes(&self) -> usize {
+        self.elements().map_or(0, Elements::resident_bytes)
+    }
+
+    /// An equal record that is not paged. Reads all pages.
+    ///
+    /// # Errors
+    /// If a page cannot be read.
+    pub fn into_resident(self) -> Result<Record, StorageError> {
+        with_page_reads(|| self.retain_elements_since(Hlc::ZERO))
+    }
+
+    /// Computes the [encoded form](Record::encoded) of a paged record, so that later uses of it read no page.
+    ///
+    /// # Errors
+    /// If a page cannot be read.
+    pub fn with_encoding(self) -> Result<Record, StorageError> {
+        if self.is_paged() {
+            with_page_reads(|| self.encoded())?;
+        }
+        Ok(self)
+    }
+
+    /// The record without the elements that are older than `since`. The result is not paged.
+    #[must_use]
+    pub fn retain_elements_since(self, since: Hlc) -> Record {
+        let Some(elements) = self.elements().filter(|_| since > Hlc::ZERO || self.is_paged()) else {
+            return self;
+        };
+        let mut retained_elements = Elements::default();
+        retained_elements.begin_bulk_load();
+        let _ = elements.for_each_row_since(since, |id, version, content| {
+            retained_elements.put(id, version, content);
+            ControlFlow::Continue(())
+        });
+        self.with_elements(retained_elements)
+    }
+
+    /// Whether the elements that [`Record::retain_elements_since`] would retain take more than `bytes_max` bytes.
+    pub(crate) fn exceeds_since(&self, since: Hlc, bytes_max: usize) -> bool {
+        let mut bytes = 0;
+        let count = |_, _, content: Option<&[u8]>| {
+            bytes += ELEMENT_OVERHEAD_BYTES + content.map_or(0, <[u8]>::len);
+            if bytes > bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        self.elements().is_some_and(|elements| elements.for_each_row_since(since, count).is_break())
+    }
+
+    pub(crate) fn with_snapshot_id(mut self, id: SnapshotId) -> Record {
+        self.elements.iter_mut().for_each(|collection| Arc::make_mut(collection).snapshot_id = Some(id));
+        self
+    }
+
+    /// If both records are snapshots of the same paged collection, the later one.
+    pub(super) fn later_snapshot<'a>(&'a self, other: &'a Record) -> Option<&'a Record> {
+        let (own_id, other_id) =
+            (self.elements.as_ref()?.snapshot_id?, other.elements.as_ref()?.snapshot_id?);
+        (own_id.collection == other_id.collection).then_some(if own_id.number > other_id.number {
+            self
+        } else {
+            other
+        })
+    }
+}

@@ -1,0 +1,272 @@
+//! The store's part of [paged collections](crate::paged): it decides which keys are paged, passes their commits on,
+//! reads them, and maintains their pages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Store;
+use super::hints::PASS_ATTEMPTS_MAX;
+use crate::batch::{Batch, ParsedRow};
+use crate::elements::{Elements, with_cached_pages, with_page_reads};
+use crate::engine::Tier;
+use crate::error::StorageError;
+use crate::family::Family;
+use crate::key::{KeyRef, Slot};
+use crate::key_counts::ExpiryTransition;
+use crate::paged::{Commit, Disk, PagedCollection, Snapshot};
+use crate::read::IncludeStrings;
+use crate::record::Record;
+use crate::version::Hlc;
+use crate::visibility::Visibility;
+
+/// One call of [`Store::maintain_pages`] examines this many collections, and takes this many steps to bring each of
+/// them up to date.
+const MAINTAINED_COLLECTIONS_MAX: usize = 256;
+const MAINTENANCE_STEPS_MAX: usize = 32;
+
+/// The number of steps, of some milliseconds each, that a shutdown spends on one collection.
+const SHUTDOWN_STEPS_MAX: usize = 2_048;
+
+/// The deletions of at least this many pages are flushed after this many maintenance calls without a deletion.
+/// RocksDB frees the space only once the deletions have left the memtable.
+const FLUSHED_DELETIONS_MIN: usize = 256;
+const IDLE_CALLS_BEFORE_FLUSH: usize = 50;
+
+/// The pause between two checks of whether a key is still being written.
+const WRITE_POLL_INTERVAL: Duration = Duration::from_micros(100);
+
+/// The state of [`Store::maintain_pages`].
+#[derive(Debug, Default)]
+pub(super) struct PageMaintenance {
+    unflushed_deletions: usize,
+    idle_calls: usize,
+}
+
+/// The rows of a batch that belong to paged keys.
+#[derive(Default)]
+pub(super) struct PagedRows {
+    commits: Vec<(Arc<PagedCollection>, Commit)>,
+    /// The indexes of those rows in the batch, ascending.
+    pub(super) indexes: Vec<usize>,
+}
+
+impl Store {
+    /// Runs `work` with the disk access that paged collections need.
+    fn with_disk<R>(&self, work: impl FnOnce(Disk<'_>) -> R) -> R {
+        let write = |batch: &mut Batch| {
+            self.check_poison()?;
+            self.engine.throttle_page_writes();
+            self.write_unsynced(batch)
+        };
+        work(Disk { engine: self.engine.as_ref(), write: &write })
+    }
+
+    /// Adds the log entries of the paged keys to `batch`, whose rows must be in flight in the row cache.
+    pub(super) fn begin_paged_commits(&self, batch: &mut Batch) -> PagedRows {
+        let mut rows = PagedRows::default();
+        if self.paged.is_empty() {
+            return rows;
+        }
+        for (index, staged) in batch.staged(usize::MAX).1.flatten().enumerate() {
+            let is_key = |key: KeyRef<'_>| {
+                staged
+                    .parse()
+                    .is_some_and(|ParsedRow { row, .. }| (row.key.db, row.key.key) == (key.db, key.key))
+            };
+            // Once a key has been found, all its rows must go to the same collection, even if that is being dropped.
+            let is_collection = |(collection, _): &(Arc<PagedCollection>, Commit)| {
+                collection.key().hash64() == staged.hash && is_key(collection.key())
+            };
+            let position = rows.commits.iter().rposition(is_collection).or_else(|| {
+                rows.commits.push((self.paged.find_by_hash(staged.hash, is_key)?, Commit::default()));
+                Some(rows.commits.len() - 1)
+            });
+            if let Some((_, commit)) = position.and_then(|position| rows.commits.get_mut(position))
+                && let Some(ParsedRow { row, is_in_parts }) = staged.parse()
+            {
+                commit.add(&row, is_in_parts);
+                rows.indexes.push(index);
+            }
+        }
+        rows.commits
+            .iter_mut()
+            .for_each(|(collection, commit)| self.paged.begin_commit(collection, commit, batch));
+        rows
+    }
+
+    /// Ends the commits of `rows`, which were not written.
+    pub(super) fn abandon_paged_commits(&self, rows: &PagedRows) {
+        rows.commits.iter().for_each(|(collection, commit)| self.paged.abandon_commit(collection, commit));
+    }
+
+    /// Makes `rows`, which were written, visible. Returns the changes in their keys' effective expiries.
+    pub(super) fn finish_paged_commits(
+        &self,
+        rows: &mut PagedRows,
+        visibility: &Visibility,
+    ) -> Vec<(Slot, u8, ExpiryTransition)> {
+        let transitions = rows.commits.drain(..).map(|(collection, commit)| {
+            let key = collection.key();
+            let effective_expiry = |record| visibility.effective_expiry(key.slot(), key.db, record);
+            let version = commit.newest_version;
+            let transition = self.paged.finish_commit(&collection, commit, &effective_expiry);
+            transition.before.inspect(|previous| self.expiry_log.record_write(key, version, *previous));
+            (key.slot(), key.db, transition)
+        });
+        transitions.filter(|(_, _, transition)| transition.before != Some(transition.after)).collect()
+    }
+
+    /// Makes the large collection `key` a paged one, unless it already is. Returns `None` if the disk cannot take
+    /// its pages.
+    pub(super) fn begin_paging(&self, key: KeyRef<'_>) -> Option<Arc<PagedCollection>> {
+        let (_salvage_guard, _creation_guard) = (self.salvage_lock.read_recursive(), self.paging_lock.lock());
+        let await_writes = || {
+            while !self.begin_exclusive(key.hash64(), PASS_ATTEMPTS_MAX) {
+                self.check_poison()?;
+                std::thread::sleep(WRITE_POLL_INTERVAL);
+            }
+            self.cache.finish_deletion(key.hash64(), key);
+            Ok(())
+        };
+        let create = || self.with_disk(|disk| self.paged.create(disk, key, await_writes)).ok();
+        self.paged.find(key).or_else(|| (!self.is_full()).then(create)?)
+    }
+
+    /// Writes `batch` with `write`. If `key` is paged, also drops its pages in that batch.
+    pub(super) fn write_and_drop_pages(
+        &self,
+        key: KeyRef<'_>,
+        batch: &mut Batch,
+        write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        self.paged.drop_collections(self.paged.find(key).as_slice(), batch, write)
+    }
+
+    /// Drops the pages of `collection`. They are rebuilt if a later read finds that the key is still large.
+    pub(super) fn drop_pages(&self, collection: Arc<PagedCollection>) -> Result<(), StorageError> {
+        self.with_disk(|disk| self.paged.drop_collections(&[collection], &mut Batch::default(), disk.write))
+    }
+
+    /// Reads the paged key of `collection` with `key.projection`. Returns `None` if `tier` does not suffice, if the
+    /// read would take long and `may_wait` is not set, or if the key is no longer paged.
+    pub(super) fn read_paged(
+        &self,
+        collection: &Arc<PagedCollection>,
+        key: KeyRef<'_>,
+        tier: Tier,
+        strings: IncludeStrings,
+        may_wait: bool,
+    ) -> Result<Option<Record>, StorageError> {
+        loop {
+            let snapshot = match tier {
+                Tier::Memory => self.paged.try_read(collection),
+                _ if may_wait => self.with_disk(|disk| self.paged.read(disk, collection, usize::MAX))?,
+                _ => self.with_disk(|disk| self.paged.read_soon(disk, collection))?,
+            };
+            let Some(Snapshot { mut record, id, omits_long_string }) = snapshot else { return Ok(None) };
+            if omits_long_string && strings == IncludeStrings::All {
+                if tier == Tier::Memory {
+                    return Ok(None);
+                }
+                let _assembly_guard = self.assembly_lock.lock();
+                let head = self.open_large_key_reader(key)?.read_head(strings)?.into_record();
+                if head.base() != record.base() {
+                    // The string has been replaced in the meantime.
+                    continue;
+                }
+                record = head.with_collection(record.collection().cloned());
+            }
+            let finish = || match record.project(key.projection) {
+                projection if key.projection.names_elements() => self.apply_visibility(key, projection),
+                whole => self.apply_visibility(key, whole).with_snapshot_id(id),
+            };
+            return if tier == Tier::Memory {
+                Ok(with_cached_pages(finish))
+            } else {
+                with_page_reads(finish).map(Some)
+            };
+        }
+    }
+
+    /// Whether `key`, which [`Store::read_unless_large`] has declined to read, must be read in full before
+    /// [`Store::load`] can return it. If not, the load only has to apply recent writes.
+    pub fn needs_full_scan(&self, key: KeyRef<'_>) -> bool {
+        self.paged.find(key).is_none_or(|collection| collection.is_building())
+    }
+
+    /// Removes the tombstones up to `gc_watermark` from the pages of `key`, if it has any.
+    pub(super) fn purge_pages(&self, key: KeyRef<'_>, gc_watermark: Hlc) -> Result<(), StorageError> {
+        self.paged.find(key).map_or(Ok(()), |collection| {
+            self.with_disk(|disk| self.paged.purge(disk, &collection, gc_watermark))
+        })
+    }
+
+    /// Does a bounded amount of background work for paged collections: builds their trees, writes checkpoints,
+    /// deletes unused pages, and gives the row cache the memory that they do not use. Call it about ten times per
+    /// second, and again at once if it returns `true`. May block.
+    pub fn maintain_pages(&self) -> Result<bool, StorageError> {
+        let mut maintenance = self.page_maintenance.lock();
+        self.cache.share_budget_with(usize::try_from(self.paged.stats().memory_bytes).unwrap_or(usize::MAX));
+        let deleted_count = self.with_disk(|disk| self.paged.collect_garbage(disk))?;
+        maintenance.unflushed_deletions += deleted_count;
+        maintenance.idle_calls =
+            if deleted_count == 0 { maintenance.idle_calls.saturating_add(1) } else { 0 };
+        if maintenance.unflushed_deletions >= FLUSHED_DELETIONS_MIN
+            && maintenance.idle_calls >= IDLE_CALLS_BEFORE_FLUSH
+        {
+            maintenance.unflushed_deletions = 0;
+            self.engine.flush_memtables()?;
+        }
+        self.with_disk(|disk| self.paged.free_memory(disk))?;
+        let (mut has_more_work, mut result) = (false, Ok(()));
+        for collection in self.paged.due_collections(MAINTAINED_COLLECTIONS_MAX) {
+            // A build takes much space, and can wait.
+            if !(collection.is_building() && self.is_full()) {
+                let is_done = self.maintain_collection(collection, MAINTENANCE_STEPS_MAX);
+                has_more_work |= is_done == Ok(false);
+                result = result.and(is_done.map(drop));
+            }
+        }
+        result.map(|()| has_more_work)
+    }
+
+    /// Brings `collection` up to date, and checkpoints it, or drops it if it no longer needs pages. Returns `false`
+    /// if that takes more than `steps_max` steps.
+    fn maintain_collection(
+        &self,
+        collection: Arc<PagedCollection>,
+        steps_max: usize,
+    ) -> Result<bool, StorageError> {
+        if collection.has_failed() {
+            return self.drop_pages(collection).map(|()| true);
+        }
+        let Some(snapshot) =
+            self.with_disk(|disk| self.paged.read_for_review(disk, &collection, steps_max))?
+        else {
+            return Ok(false);
+        };
+        let has_shrunk = snapshot.record.elements().is_none_or(|elements: &Elements| {
+            !self.large_collection_limits.is_exceeded_by(2 * elements.row_count(), 2 * elements.bytes())
+        });
+        drop(snapshot);
+        // An ordinary read also visits the superseded elements that are still on disk.
+        if has_shrunk && self.read_from_engine(collection.key(), Tier::Disk, IncludeStrings::Short)?.is_some()
+        {
+            return self.drop_pages(collection).map(|()| true);
+        }
+        self.with_disk(|disk| self.paged.checkpoint(disk, &collection)).map(|()| true)
+    }
+
+    /// Checkpoints the paged collections that would otherwise load slowly after a restart. Errors are ignored,
+    /// because the logs are replayed instead.
+    pub(super) fn checkpoint_before_shutdown(&self) {
+        for collection in self.paged.with_long_logs() {
+            let _ = self.maintain_collection(collection, SHUTDOWN_STEPS_MAX);
+        }
+    }
+
+    /// Compacts the pages of paged collections, which frees the space of those that were deleted. May block.
+    pub fn compact_pages(&self) -> Result<(), StorageError> {
+        self.engine.compact_family(Family::Pages)
+    }
+}
