@@ -456,6 +456,18 @@ impl<'a> LiveValue<'a> {
         Some(LiveValue { value, encoding, expiry, has_siblings: record.has_siblings() })
     }
 
+    /// Like [`LiveValue::from_record`], with an empty value. This also works on a projection that omits the elements
+    /// of a long string or a HyperLogLog, and reads none of their pages.
+    fn without_value(record: &Record, now: UnixMillis) -> Option<LiveValue<'a>> {
+        let (expiry, has_siblings) = (record.expiry(now), record.has_siblings());
+        record.is_live(now).then_some(LiveValue {
+            value: Cow::Borrowed(&[]),
+            encoding: None,
+            expiry,
+            has_siblings,
+        })
+    }
+
     /// A register row that holds `value`. The row keeps the expiry of `live_value`, if the key exists.
     fn row_with_value(
         live_value: Option<&LiveValue<'_>>,
@@ -492,12 +504,15 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
             bitfield::run(editor(), &bitfield::decode_subcommands(subcommands).unwrap_or_default())
         }
         Rmw::Set { value, encoding, condition, expiry, get } => {
-            let needs_old_value = get || condition != SetCondition::Always || expiry == ExpiryChange::Keep;
-            let old_value = needs_old_value.then(live_value).flatten();
+            let old_value = match () {
+                () if get => live_value(),
+                () if condition == SetCondition::Always && expiry != ExpiryChange::Keep => None,
+                () => LiveValue::without_value(record, now),
+            };
             Ok(set::set(old_value.as_ref(), now, (value, encoding), condition, expiry, get))
         }
         Rmw::SetIfVersion { version, value, expiry } => {
-            let is_unchanged = live_value().is_some() && record.newest_version() <= version;
+            let is_unchanged = record.is_live(now) && record.newest_version() <= version;
             Ok(set::set_if(is_unchanged, now, value, expiry))
         }
         Rmw::GetDelete => Ok(set::get_delete(live_value())),
@@ -509,9 +524,9 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
             unreachable!("an RMW with a context must use apply_in_context")
         }
         Rmw::AddFloat { delta } => counter::add_float(live_value().as_ref(), now, delta),
-        Rmw::Delete => Ok(set::delete_if(live_value().is_some())),
+        Rmw::Delete => Ok(set::delete_if(record.is_live(now))),
         Rmw::DeleteIfVersion { version } => {
-            Ok(set::delete_if(live_value().is_some() && record.newest_version() <= version))
+            Ok(set::delete_if(record.is_live(now) && record.newest_version() <= version))
         }
         Rmw::DeleteIfEqual { value } => {
             Ok(set::delete_if(live_value().is_some_and(|live_value| live_value.value.as_ref() == value)))

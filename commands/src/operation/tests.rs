@@ -350,6 +350,21 @@ fn delete_reports_whether_the_key_existed() {
 }
 
 #[test]
+fn rmws_that_name_no_elements_see_a_string_whose_elements_a_projection_omits() {
+    let mut patch = gyre_storage::Patch::default();
+    patch.put(gyre_storage::ElementId { kind: gyre_storage::ElementKind::Sketch, raw: 1 }, b"", b"sketch");
+    let row = super::row_from_patch(patch);
+    let (store, key) = (gyre_storage::Store::in_memory(), KeyRef::new(0, b"k"));
+    let mut batch = store.batch();
+    batch.push(&row.to_row(key, version(1)));
+    store.commit(&mut batch).unwrap();
+    let projection = store.read(key.with_projection(gyre_storage::Projection::NO_ELEMENTS)).unwrap();
+    assert_eq!(run(Rmw::Delete, &projection).reply, RmwReply::Integer(1));
+    assert_eq!(run(set(SetCondition::Nx, ExpiryChange::Keep, false), &projection).reply, RmwReply::Nil);
+    assert_eq!(run(set(SetCondition::Xx, ExpiryChange::Keep, false), &projection).reply, RmwReply::Done);
+}
+
+#[test]
 fn a_conditional_delete_does_nothing_if_the_version_or_value_has_changed() {
     let delete_if_version = |hlc| Rmw::DeleteIfVersion { version: version(hlc) };
     assert_eq!(run(delete_if_version(5), &counter(None)).reply, RmwReply::Integer(0));
