@@ -43,6 +43,9 @@ pub fn run(node: &Node, should_stop: &AtomicBool) {
 /// Runs the background work for the paged collections of `node`'s store until `should_stop` is set.
 pub fn run_paging(node: &Node, should_stop: &AtomicBool) {
     while !should_stop.load(Ordering::Acquire) {
+        if let Err(error) = node.store.maintain_change_index() {
+            log_error(&error, "maintain the change index");
+        }
         match node.store.maintain_pages() {
             Ok(true) => {}
             Ok(false) => thread::park_timeout(PAGING_INTERVAL),

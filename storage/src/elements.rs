@@ -11,6 +11,7 @@
 
 mod bucket_digests;
 mod chunks;
+mod codec;
 mod element;
 mod id;
 mod indexes;
@@ -33,8 +34,8 @@ use crate::version::{Hlc, UnixMillis, Version};
 pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
+pub(crate) use codec::{put_element_row, read_element_row};
 pub use element::{Element, ScoreIndex, encode_score};
-pub(crate) use element::{put_element_row, read_element_row};
 pub use id::{ElementId, ElementKind};
 pub(crate) use page::{Page, PageId, PageSink, PageSource};
 pub use page::{with_cached_pages, with_page_reads};
@@ -70,6 +71,8 @@ pub struct Elements {
     /// Whether a *bulk load* is in progress, in which many elements are added one after another. If so, the
     /// indexes are not built until the load ends.
     is_bulk_loading: bool,
+    /// Set during [`Elements::put_unindexed`].
+    is_score_index_deferred: bool,
     /// Number of live elements, by kind.
     live_counts: [usize; ElementKind::COUNT],
     /// The trim watermarks, sorted by ID. Each one records a position in a list or stream up to which
@@ -333,7 +336,7 @@ impl Elements {
                 version,
                 Some(&Element::new(ElementId::REWRITTEN, version, b"", b"")),
             );
-            omitted_counts[ElementKind::Chunk as usize] -= 1;
+            omitted_counts.get_mut(ElementKind::Chunk as usize).into_iter().for_each(|count| *count -= 1);
         }
         for id in ids {
             match self.get(id) {

@@ -281,3 +281,46 @@ pub(crate) fn read_slot_metadata<T>(
     })?;
     Ok(records)
 }
+
+/// Background tasks write in batches of this size, so that commits do not wait long.
+const BATCH_BYTES: usize = 128 << 10;
+
+/// The maximum number of entries that one batch deletes from a range.
+const DELETIONS_PER_BATCH: usize = 4_096;
+
+/// Writes a batch of derived data, and handles a failure as the store does for any write.
+pub(crate) type WriteBatch<'a> = &'a dyn Fn(&mut Batch) -> Result<(), StorageError>;
+
+/// Writes and clears `batch` if it has reached [`BATCH_BYTES`].
+pub(crate) fn write_if_full(batch: &mut Batch, write: WriteBatch<'_>) -> Result<(), StorageError> {
+    if batch.bytes() >= BATCH_BYTES {
+        write(batch)?;
+        batch.clear();
+    }
+    Ok(())
+}
+
+/// Deletes the entries of `family` from `start` to `end` (exclusive), in several batches. Returns their number.
+pub(crate) fn delete_range(
+    engine: &dyn Engine,
+    family: Family,
+    write: WriteBatch<'_>,
+    start: Vec<u8>,
+    end: &[u8],
+) -> Result<usize, StorageError> {
+    let (mut next, mut deleted_count) = (Some(start), 0);
+    while let Some(start) = next.take() {
+        let (mut batch, count_max) = (Batch::default(), deleted_count + DELETIONS_PER_BATCH);
+        engine.walk_range(family, &start, Some(end), &mut |key, _| {
+            if deleted_count == count_max {
+                next = Some(key.to_vec());
+                return Ok(Advance::Stop);
+            }
+            batch.delete(family, key);
+            deleted_count += 1;
+            Ok(Advance::Next)
+        })?;
+        write(&mut batch)?;
+    }
+    Ok(deleted_count)
+}

@@ -20,10 +20,12 @@ pub(crate) enum Family {
     Transactions = 6,
     /// The derived data of [paged collections](crate::paged).
     Pages = 7,
+    /// The [change index](crate::change_index).
+    ChangeIndex = 8,
 }
 
 impl Family {
-    pub(crate) const ALL: [Family; 8] = [
+    pub(crate) const ALL: [Family; 9] = [
         Family::Rows,
         Family::Expiry,
         Family::Meta,
@@ -32,6 +34,7 @@ impl Family {
         Family::Dirty,
         Family::Transactions,
         Family::Pages,
+        Family::ChangeIndex,
     ];
 
     /// The column family's name.
@@ -46,6 +49,7 @@ impl Family {
             Family::Dirty => "dirty",
             Family::Transactions => "transactions",
             Family::Pages => "pages",
+            Family::ChangeIndex => "change-index",
         }
     }
 }

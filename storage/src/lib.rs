@@ -3,6 +3,7 @@
 mod access_stats;
 mod batch;
 mod cache;
+mod change_index;
 mod changes;
 mod disk_space;
 mod elements;
@@ -40,6 +41,7 @@ pub mod wire;
 
 pub use access_stats::{AccessReport, AccessStats};
 pub use batch::{Batch, SharedString};
+pub use change_index::ChangeWindow;
 pub use changes::{KeyChange, KeyChanges};
 pub use disk_space::DiskStats;
 pub use elements::{

@@ -16,10 +16,12 @@
 //! `docs/decisions/paged-collections.md` gives the reasons for this design.
 
 mod collection;
+mod demand;
 mod garbage;
 mod inbox;
 mod layout;
 mod pages;
+mod sort;
 mod working_copy;
 
 use std::collections::{HashSet, VecDeque};
@@ -257,8 +259,12 @@ impl PagedCollections {
         steps_max: usize,
     ) -> Result<Option<Snapshot>, StorageError> {
         for _ in 0..steps_max {
+            if steps_max == usize::MAX {
+                // The pages must not be discarded while this reader waits for them.
+                collection.demand.record_whole_read();
+            }
             self.apply_backpressure(disk);
-            let snapshot = collection.advance_to_snapshot(disk.engine)?;
+            let snapshot = collection.advance_to_snapshot(disk)?;
             self.enqueue(collection);
             if collection.is_dropped.load(Ordering::SeqCst) {
                 return Ok(None);
@@ -271,18 +277,25 @@ impl PagedCollections {
         Ok(None)
     }
 
-    /// Like [`PagedCollections::read`], for a reader that cannot wait long.
+    /// Like [`PagedCollections::read`], for a reader that cannot wait long. While writes pile up in the log, a
+    /// reader of `element_count` named elements does a share of the work, which slows the writers down.
     pub(crate) fn read_soon(
         &self,
         disk: Disk<'_>,
         collection: &Arc<PagedCollection>,
+        element_count: usize,
     ) -> Result<Option<Snapshot>, StorageError> {
         const STEPS_MAX: usize = 8;
+        /// A step applies at least about this many rows.
+        const ROWS_PER_STEP: usize = 64;
+        const BACKLOG_ROWS_MIN: usize = 4_096;
         collection.is_used.store(true, Ordering::Relaxed);
-        if collection.is_far_behind.load(Ordering::Relaxed) {
+        if !collection.is_far_behind.load(Ordering::Relaxed) {
+            self.read(disk, collection, STEPS_MAX)
+        } else if collection.demand.is_dormant() || collection.logged_rows() < BACKLOG_ROWS_MIN {
             Ok(None)
         } else {
-            self.read(disk, collection, STEPS_MAX)
+            self.read(disk, collection, element_count.div_ceil(ROWS_PER_STEP).min(STEPS_MAX * 4))
         }
     }
 
@@ -296,7 +309,7 @@ impl PagedCollections {
         let mut next = Some(ElementId::FIRST);
         while let Some(first_id) = next.filter(|_| !collection.is_dropped.load(Ordering::SeqCst)) {
             self.apply_backpressure(disk);
-            next = collection.purge_step(disk.engine, first_id, gc_watermark)?;
+            next = collection.purge_step(disk, first_id, gc_watermark)?;
             self.enqueue(collection);
         }
         self.request_review(collection);
@@ -352,12 +365,13 @@ impl PagedCollections {
         self.rotate_queue().take(count).filter(|collection| collection.is_checkpoint_due())
     }
 
-    /// The collections that should be checkpointed before a shutdown, so that they load quickly afterward.
+    /// The collections that should be checkpointed before a shutdown, so that they load quickly afterward. Those that
+    /// have yet to be built come last.
     pub(crate) fn with_long_logs(&self) -> Vec<Arc<PagedCollection>> {
-        self.all()
-            .into_iter()
-            .filter(|collection| collection.has_long_log() && !collection.is_building())
-            .collect()
+        let mut collections = self.all();
+        collections.retain(|collection| collection.has_long_log());
+        collections.sort_by_key(|collection| (collection.is_building(), collection.id));
+        collections
     }
 
     /// Writes a checkpoint of `collection`, if it has changed. May block.

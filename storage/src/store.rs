@@ -12,6 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::access_stats::AccessStats;
 use crate::batch::Batch;
 use crate::cache::RowCache;
+use crate::change_index::{ChangeIndex, META_FLOOR};
 use crate::changes::ChangeLog;
 use crate::disk_space::{DiskStats, SpaceMonitor};
 use crate::engine::Engine;
@@ -37,6 +38,7 @@ use crate::timestamp_bounds::TimestampBounds;
 use crate::tree::{MerkleTrees, PrefixRange};
 use crate::version::{Hlc, UnixMillis, Version};
 
+mod change_index;
 mod checkpoint;
 mod commit;
 mod count;
@@ -106,6 +108,7 @@ pub struct Store {
     pending_meta: Mutex<BTreeMap<String, Vec<u8>>>,
     hints: HintIndex,
     tree: MerkleTrees,
+    change_index: ChangeIndex,
     incomplete_slots: IncompleteSlots,
     space: SpaceMonitor,
     access_stats: AccessStats,
@@ -164,6 +167,12 @@ impl Store {
             flush_versions.install(flush_version::decode(&bytes)?);
         }
         let clock_ceiling = metadata::read_timestamp(engine.as_ref(), META_CLOCK_CEILING)?;
+        let seal =
+            metadata::read_timestamp(engine.as_ref(), &metadata::caller_name(change_index::META_SEAL))?;
+        let floor = metadata::read_timestamp(engine.as_ref(), META_FLOOR)?;
+        let change_index = ChangeIndex::open(engine.as_ref(), (seal, floor), options.row_cache_bytes)?;
+        // The node's clock restarts at the ceiling, and must not be behind the seal.
+        let clock_ceiling = clock_ceiling.max(seal);
         let fences = failover::Fences::open(engine.as_ref())?;
         let version_bound = if clock_ceiling == Hlc::ZERO {
             Version::ZERO
@@ -180,6 +189,7 @@ impl Store {
             engine,
             hints,
             tree,
+            change_index,
             incomplete_slots,
             space: SpaceMonitor::default(),
             access_stats: AccessStats::default(),

@@ -13,7 +13,7 @@
 //! A *segment* is a sixteenth of a slot. Commits mark the segments that they change as dirty ([`marks`]), and
 //! a digest request first rehashes the leaves that overlap dirty segments. There is no background hashing:
 //! it would waste work, because frequently written segments would be rehashed and marked dirty again many
-//! times between two anti-entropy sessions.
+//! times between two anti-entropy sessions. Most sessions use the [change index](crate::change_index) instead.
 //!
 //! A slot is *stale* if it must be rehashed entirely, because its dirty marks do not show what is out of
 //! date: part of its tree is corrupt, or the tree includes keys that a `FLUSHDB` or a newer GC watermark has

@@ -5,8 +5,9 @@
 //! large collection is therefore built when elements are added, and all clones share it.
 
 use super::element::ScoredMember;
-use super::sequence::Key;
-use super::{ELEMENT_OVERHEAD_BYTES, Element, ElementKind, Elements, ScoreIndex};
+use super::sequence::{Key, Sequence};
+use super::{ELEMENT_OVERHEAD_BYTES, Element, ElementId, ElementKind, Elements, ScoreIndex};
+use crate::version::Version;
 
 /// A sorted set with at least this many members always has a score index.
 const SCORE_INDEX_MEMBERS_MIN: usize = 64;
@@ -18,6 +19,7 @@ impl Elements {
     /// Adds `element`, which has become live, to the index of its kind.
     pub(super) fn add_to_index(&mut self, element: Element) {
         match (element.id.kind, self.by_score.get_mut(), self.pending.get_mut()) {
+            (ElementKind::SortedSet, ..) if self.is_score_index_deferred => {}
             (ElementKind::SortedSet, Some(by_score), _) => by_score.insert(element),
             (ElementKind::Stream, _, Some(pending)) => pending.insert(&element, &self.live),
             (ElementKind::SortedSet | ElementKind::Stream, ..) if !self.is_bulk_loading => {
@@ -38,12 +40,35 @@ impl Elements {
 
     /// Builds the indexes that a collection of this size must have.
     fn build_indexes(&self) {
-        if self.len(ElementKind::SortedSet) >= SCORE_INDEX_MEMBERS_MIN {
+        if self.len(ElementKind::SortedSet) >= SCORE_INDEX_MEMBERS_MIN && !self.is_score_index_deferred {
             self.score_index();
         }
         if self.len(ElementKind::Stream) >= PENDING_INDEX_ELEMENTS_MIN {
             self.pending_index();
         }
+    }
+
+    /// Like [`Elements::put`], for the first row of an element, but leaves the score index to a later
+    /// [`Elements::index_member`] of the same row. No other change may come in between.
+    pub(crate) fn put_unindexed(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
+        self.is_score_index_deferred = true;
+        let is_changed = self.put(id, version, content);
+        self.is_score_index_deferred = false;
+        is_changed
+    }
+
+    /// Completes [`Elements::put_unindexed`] for a live member of a sorted set. Returns whether anything changed.
+    pub(crate) fn index_member(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
+        let member = content
+            .filter(|_| version > self.base)
+            .and_then(|content| Element::from_row(id, version, content));
+        self.by_score.get_or_init(|| ScoreIndex(Sequence::default()));
+        self.by_score.get_mut().zip(member).map(|(by_score, member)| by_score.insert(member)).is_some()
+    }
+
+    /// Whether the score index, if there is one, has as many members as the sorted set.
+    pub(crate) fn is_score_index_complete(&self) -> bool {
+        self.by_score.get().is_none_or(|index| index.0.len() == self.len(ElementKind::SortedSet))
     }
 
     /// Like [`Elements::bytes`], with the indexes that a collection of this size must have.

@@ -9,7 +9,8 @@
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
-use super::element::{ScoredMember, put_element_row, read_element_row};
+use super::codec::{put_element_row, read_element_row};
+use super::element::ScoredMember;
 use super::page::{PageId, PageSink, PageSource};
 use super::pending_index::PendingIndex;
 use super::sequence::{PagedTree, Sequence, WrittenNodes};

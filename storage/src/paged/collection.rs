@@ -6,14 +6,15 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::garbage::{CheckpointChange, Garbage, delete_range};
+use super::demand::Demand;
+use super::garbage::{CheckpointChange, Garbage};
 use super::inbox::{Commit, Inbox};
 use super::layout::{Checkpoint, Sequence, checkpoint_key, corrupt, log_key};
-use super::pages::{Lease, PageStore, PageWriter, WriteBatch};
+use super::pages::{Lease, PageStore, PageWriter};
 use super::working_copy::WorkingCopy;
 use crate::batch::Batch;
 use crate::elements::{ElementId, Elements, PageSource, with_cached_pages, with_page_reads};
-use crate::engine::Engine;
+use crate::engine::{Engine, WriteBatch, delete_range};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::flush_version::FlushVersions;
@@ -27,6 +28,9 @@ use crate::version::Hlc;
 /// bounds the write amplification of a collection that fits in memory.
 const LOGGED_ROWS_MIN: usize = 4_096;
 const BYTES_PER_LOGGED_ROW: usize = 512;
+
+/// A build sorts at most this many bytes of rows at a time.
+const SORTED_BYTES_MAX: usize = 32 << 20;
 
 /// The number of tombstones that one step of a purge examines.
 const PURGE_STEP_TOMBSTONES: usize = 4_096;
@@ -81,6 +85,7 @@ pub(crate) struct PagedCollection {
     /// Signals that a commit is no longer in flight.
     commit_ended: Condvar,
     snapshot_count: AtomicU64,
+    pub(crate) demand: Demand,
     /// Whether the pages are corrupt. Every lease shares this flag, so its reference count also shows whether
     /// anything still uses the collection.
     pub(super) has_failed: Arc<AtomicBool>,
@@ -147,6 +152,7 @@ impl PagedCollection {
             inbox: Mutex::new(Inbox::new(first_sequence)),
             commit_ended: Condvar::new(),
             snapshot_count: AtomicU64::default(),
+            demand: Demand::default(),
             has_failed: Arc::default(),
             is_dropped: AtomicBool::default(),
             is_building: AtomicBool::default(),
@@ -163,6 +169,11 @@ impl PagedCollection {
     /// Whether the trees are being built from the rows, which takes time proportional to their number.
     pub(crate) fn is_building(&self) -> bool {
         self.is_building.load(Ordering::Relaxed)
+    }
+
+    /// Like [`PagedCollection::is_building`], but only if the build is going to continue.
+    pub(crate) fn is_build_in_progress(&self) -> bool {
+        self.is_building() && !self.is_dropped.load(Ordering::SeqCst) && !self.demand.is_dormant()
     }
 
     /// Whether the pages are corrupt, so that the collection must be dropped.
@@ -189,6 +200,7 @@ impl PagedCollection {
         commit: Commit,
         effective_expiry: &dyn Fn(Record) -> EffectiveExpiry,
     ) -> ExpiryTransition {
+        self.demand.record_write();
         let expiry_of = |copy: &WorkingCopy| with_cached_pages(|| effective_expiry(copy.record()));
         let (mut loaded, mut inbox) = (self.loaded.try_lock(), self.inbox.lock());
         let copy = loaded.as_deref().and_then(Option::as_ref).map(|loaded| &loaded.copy);
@@ -223,7 +235,7 @@ impl PagedCollection {
     /// `use_copy`. May block.
     fn advance<R>(
         &self,
-        engine: &dyn Engine,
+        disk: Disk<'_>,
         use_copy: impl FnOnce(&mut WorkingCopy) -> Result<R, StorageError>,
     ) -> Result<Option<R>, StorageError> {
         let mut loaded = self.loaded.lock();
@@ -232,10 +244,11 @@ impl PagedCollection {
             let mut stored = self.stored.lock();
             loaded = self.loaded.lock();
             if loaded.is_none() {
-                *loaded = Some(self.load(engine, &mut stored).inspect_err(|error| self.record_error(error))?);
+                *loaded =
+                    Some(self.load(disk.engine, &mut stored).inspect_err(|error| self.record_error(error))?);
             }
         }
-        let result = self.step(&mut loaded, Some(engine))?.map(use_copy).transpose();
+        let result = self.step(&mut loaded, Some(disk))?.map(use_copy).transpose();
         if result.is_err() {
             self.discard(&mut loaded);
         }
@@ -246,18 +259,18 @@ impl PagedCollection {
     }
 
     /// Like [`PagedCollection::try_snapshot`], after one blocking step.
-    pub(super) fn advance_to_snapshot(&self, engine: &dyn Engine) -> Result<Option<Snapshot>, StorageError> {
-        self.advance(engine, |copy| Ok(self.snapshot_of(copy)))
+    pub(super) fn advance_to_snapshot(&self, disk: Disk<'_>) -> Result<Option<Snapshot>, StorageError> {
+        self.advance(disk, |copy| Ok(self.snapshot_of(copy)))
     }
 
     /// Performs one blocking step of [`Elements::purge_tombstones`]. Returns where to continue.
     pub(super) fn purge_step(
         &self,
-        engine: &dyn Engine,
+        disk: Disk<'_>,
         first_id: ElementId,
         gc_watermark: Hlc,
     ) -> Result<Option<ElementId>, StorageError> {
-        let next = self.advance(engine, |copy| {
+        let next = self.advance(disk, |copy| {
             copy.is_modified = true;
             with_page_reads(|| copy.elements.purge_tombstones(first_id, PURGE_STEP_TOMBSTONES, gc_watermark))
         })?;
@@ -270,14 +283,14 @@ impl PagedCollection {
         Snapshot { record: copy.record(), id, omits_long_string: copy.omits_long_string() }
     }
 
-    /// Returns the working copy if this step has brought it up to date. Without an `engine`, the step does not
+    /// Returns the working copy if this step has brought it up to date. Without a `disk`, the step does not
     /// block. After an error, there is no working copy.
     fn step<'l>(
         &self,
         loaded: &'l mut Option<Box<Loaded>>,
-        engine: Option<&dyn Engine>,
+        disk: Option<Disk<'_>>,
     ) -> Result<Option<&'l mut WorkingCopy>, StorageError> {
-        let is_current = match loaded.as_deref_mut().map(|loaded| self.update(loaded, engine)) {
+        let is_current = match loaded.as_deref_mut().map(|loaded| self.update(loaded, disk)) {
             Some(Err(error)) => {
                 self.record_error(&error);
                 self.discard(loaded);
@@ -288,7 +301,7 @@ impl PagedCollection {
         Ok(loaded.as_mut().filter(|_| is_current).map(|loaded| &mut loaded.copy))
     }
 
-    fn update(&self, loaded: &mut Loaded, engine: Option<&dyn Engine>) -> Result<bool, StorageError> {
+    fn update(&self, loaded: &mut Loaded, disk: Option<Disk<'_>>) -> Result<bool, StorageError> {
         let (copy, flush_version) = (&mut loaded.copy, self.shared.flush_versions.for_db(self.db));
         let receive = |copy: &mut WorkingCopy| {
             let mut inbox = self.inbox.lock();
@@ -298,13 +311,21 @@ impl PagedCollection {
             is_past_barrier
         };
         let mut is_past_barrier = receive(copy);
-        if let Some(engine) = engine.filter(|_| copy.needs_disk_read()) {
-            copy.read(engine, (self.id, self.key()), flush_version, self.shared.resident_bytes_max / 8)?;
+        if let Some(Disk { engine, write }) = disk.filter(|_| copy.needs_disk_read()) {
+            let build_bytes = (self.shared.resident_bytes_max / 3).min(SORTED_BYTES_MAX);
+            copy.read((engine, write), (self.id, self.key()), flush_version, build_bytes)?;
             copy.barrier = self.inbox.lock().next_sequence();
             is_past_barrier = receive(copy);
         }
-        if engine.is_some() || !self.shared.is_over_budget() {
-            copy.apply(&loaded.source, engine.is_some())?;
+        if disk.is_some() || !self.shared.is_over_budget() {
+            let applied = copy.apply(&loaded.source, disk.is_some())?;
+            if applied.rows > 0 && !copy.is_building() {
+                self.demand.record_applied(
+                    applied,
+                    copy.elements.row_count(),
+                    self.shared.resident_bytes_max,
+                );
+            }
         }
         let (is_current, bytes) = (is_past_barrier && copy.is_current(), copy.bytes());
         if self.is_building.swap(copy.is_building(), Ordering::Relaxed) && !copy.is_building() {
@@ -366,8 +387,14 @@ impl PagedCollection {
         let resident_bytes = || self.loaded.lock().as_ref().map_or(0, |loaded| loaded.charged_bytes);
         needs_review
             || self.has_failed()
+            || self.demand.is_absent()
             || self.is_far_behind.load(Ordering::Relaxed)
             || logged_rows >= LOGGED_ROWS_MIN && logged_rows >= resident_bytes() / BYTES_PER_LOGGED_ROW
+    }
+
+    /// The number of element rows that have been logged since the last checkpoint began.
+    pub(crate) fn logged_rows(&self) -> usize {
+        self.inbox.lock().logged_rows
     }
 
     /// Whether replaying the log would delay the first read after a restart noticeably.
@@ -430,6 +457,7 @@ impl PagedCollection {
         }
         delete_range(
             disk.engine,
+            Family::Pages,
             disk.write,
             log_key(self.id, stored.first_log_entry),
             &log_key(self.id, log_start),

@@ -7,16 +7,13 @@ use std::collections::HashSet;
 use std::sync::Weak;
 
 use super::layout::{checkpoint_key, corrupt, directory_key, garbage_key, page_key};
-use super::pages::{PageStore, WriteBatch, write_if_full};
+use super::pages::PageStore;
 use crate::batch::Batch;
 use crate::elements::PageId;
-use crate::engine::{Advance, Engine};
+use crate::engine::{Engine, WriteBatch, delete_range, write_if_full};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::wire::{Malformed, Reader};
-
-/// The maximum number of entries that one batch deletes from a range.
-const DELETIONS_PER_BATCH: usize = 4_096;
 
 /// Pages that can be deleted once their readers have finished. The garbage of one collection must be deleted in
 /// the order in which it arose, because an older checkpoint may refer to the same pages.
@@ -76,9 +73,20 @@ impl Collector<'_> {
             change.old_top_pages.iter().try_for_each(|page| self.delete_subtree(*page, &shared_pages))?;
             self.batch.delete(Family::Pages, &garbage_key(id, change.first_page_number));
         } else {
-            self.deleted_count +=
-                delete_range(self.engine, self.write, checkpoint_key(id), &page_key(id, u64::MAX))?;
-            delete_range(self.engine, self.write, garbage_key(id, 0), &garbage_key(id, u64::MAX))?;
+            self.deleted_count += delete_range(
+                self.engine,
+                Family::Pages,
+                self.write,
+                checkpoint_key(id),
+                &page_key(id, u64::MAX),
+            )?;
+            delete_range(
+                self.engine,
+                Family::Pages,
+                self.write,
+                garbage_key(id, 0),
+                &garbage_key(id, u64::MAX),
+            )?;
             self.batch.delete(Family::Pages, &directory_key(id));
         }
         (self.write)(&mut self.batch)
@@ -122,28 +130,4 @@ impl Collector<'_> {
             .map(|bytes| PageId::read_list(&mut Reader::new(&bytes), page.number()).map_err(corrupt))
             .transpose()
     }
-}
-
-/// Deletes the entries from `start` to `end` (exclusive), in several batches. Returns their number.
-pub(super) fn delete_range(
-    engine: &dyn Engine,
-    write: WriteBatch<'_>,
-    start: Vec<u8>,
-    end: &[u8],
-) -> Result<usize, StorageError> {
-    let (mut next, mut deleted_count) = (Some(start), 0);
-    while let Some(start) = next.take() {
-        let (mut batch, count_max) = (Batch::default(), deleted_count + DELETIONS_PER_BATCH);
-        engine.walk_range(Family::Pages, &start, Some(end), &mut |key, _| {
-            if deleted_count == count_max {
-                next = Some(key.to_vec());
-                return Ok(Advance::Stop);
-            }
-            batch.delete(Family::Pages, key);
-            deleted_count += 1;
-            Ok(Advance::Next)
-        })?;
-        write(&mut batch)?;
-    }
-    Ok(deleted_count)
 }

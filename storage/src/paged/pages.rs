@@ -11,7 +11,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 use super::layout::{corrupt, page_key};
 use crate::batch::Batch;
 use crate::elements::{NODE_ENTRIES_MAX, Page, PageId, PageSink, PageSource};
-use crate::engine::Engine;
+use crate::engine::{Engine, WriteBatch, write_if_full};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::options::StoreOptions;
@@ -24,12 +24,6 @@ const TYPICAL_PAGE_BYTES: usize = 4 << 10;
 /// The cache has one lock for about this much of its capacity, up to [`SHARDS_MAX`] locks.
 const SHARD_BYTES: usize = 8 << 20;
 const SHARDS_MAX: usize = 64;
-
-/// Pages are written in batches of this size, so that other commits do not wait long.
-const BATCH_BYTES: usize = 128 << 10;
-
-/// Writes a batch on behalf of a paged collection, and handles a failure as the store does for any write.
-pub(crate) type WriteBatch<'a> = &'a dyn Fn(&mut Batch) -> Result<(), StorageError>;
 
 #[derive(Clone)]
 struct PageWeighter;
@@ -154,13 +148,4 @@ impl PageSink for PageWriter<'_> {
         self.store.write_count.fetch_add(1, Ordering::Relaxed);
         Ok(id)
     }
-}
-
-/// Writes and clears `batch` if it has reached the size of a batch of pages.
-pub(super) fn write_if_full(batch: &mut Batch, write: WriteBatch<'_>) -> Result<(), StorageError> {
-    if batch.bytes() >= BATCH_BYTES {
-        write(batch)?;
-        batch.clear();
-    }
-    Ok(())
 }

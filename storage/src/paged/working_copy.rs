@@ -3,13 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::demand::Applied;
 use super::inbox::Delivery;
-use super::layout::{Sequence, corrupt, log_key, sequence_of};
+use super::layout::{Sequence, corrupt, log_key, sequence_of, spill_key};
+use super::sort::{RowBuffer, delete_spilled, read_spilled};
 use crate::elements::{
-    ElementId, ElementKind, Elements, PageSource, put_element_row, read_element_row, with_cached_pages,
-    with_page_reads,
+    ElementId, Elements, PageSource, read_element_row, with_cached_pages, with_page_reads,
 };
-use crate::engine::{Advance, Engine};
+use crate::engine::{Advance, Engine, WriteBatch};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::key::KeyRef;
@@ -17,7 +18,7 @@ use crate::read::IncludeStrings;
 use crate::read::large::{ElementAction, LargeKeyReader};
 use crate::record::Record;
 use crate::version::Version;
-use crate::wire::Reader;
+use crate::wire::{Malformed, Reader};
 
 /// The amount of the log that is read at a time.
 const LOG_READ_BYTES: usize = 256 << 10;
@@ -29,22 +30,32 @@ const PENDING_COMMITS_MAX: usize = 16;
 const STEP_ROWS_MAX: usize = 1_024;
 const STEP_BYTES_MAX: usize = 1 << 20;
 
-/// The rows on disk that the working copy still has to read.
+/// What a build of the trees reads next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum BuildPosition {
+    /// The key's rows, from this element on.
+    Rows(ElementId),
+    /// The [spilled](super::sort) members, from the block with this key on.
+    Spilled(Vec<u8>),
+    /// Nothing: the spilled members only have to be deleted.
+    End,
+}
+
+/// Where pending rows come from, which determines how they are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Unread {
-    Nothing,
-    /// The log from this entry on, and the rows other than elements.
+enum Origin {
     Log(Sequence),
-    /// The key's rows from this element on, because the trees are being built. Afterward, the log from the given
-    /// entry on.
-    Rows(ElementId, Option<Sequence>),
+    /// The key's rows, which were few enough to be read at once.
+    AllRows,
+    /// A part of the key's rows. The members of a sorted set have also been spilled.
+    SomeRows,
+    Spilled,
 }
 
 /// Encoded element rows that have not all been applied.
 #[derive(Debug)]
 struct PendingRows {
-    /// The log entry that holds the rows; `None` if they were read from the key's rows.
-    sequence: Option<Sequence>,
+    origin: Origin,
     bytes: Vec<u8>,
     applied_bytes: usize,
 }
@@ -58,7 +69,10 @@ pub(super) struct WorkingCopy {
     /// Whether `head` must be read from disk before any more rows are applied.
     is_head_stale: bool,
     pub(super) elements: Elements,
-    unread: Unread,
+    /// Set while the trees are being built from the rows. The log is read afterward.
+    build: Option<BuildPosition>,
+    /// The first entry of the log that has yet to be read.
+    unread_log: Option<Sequence>,
     pending: VecDeque<PendingRows>,
     /// Commits below this number may have been seen in part on disk. The copy is not readable until all of them
     /// have been delivered.
@@ -72,16 +86,15 @@ pub(super) struct WorkingCopy {
 impl WorkingCopy {
     /// A copy that continues from a complete checkpoint, or that is built from the rows if there is none.
     pub(super) fn new(checkpoint: Option<(Elements, Sequence)>) -> WorkingCopy {
-        let (elements, unread) = match checkpoint {
-            Some((elements, log_start)) => (elements, Unread::Log(log_start)),
-            None => (Elements::default(), Unread::Rows(ElementId::FIRST, None)),
-        };
+        let build = checkpoint.is_none().then_some(BuildPosition::Rows(ElementId::FIRST));
+        let (elements, unread_log) = checkpoint.unzip();
         WorkingCopy {
             head: Record::ABSENT,
             lacks_long_string: false,
             is_head_stale: true,
-            elements,
-            unread,
+            elements: elements.unwrap_or_default(),
+            build,
+            unread_log,
             pending: VecDeque::new(),
             barrier: 0,
             is_modified: false,
@@ -91,12 +104,16 @@ impl WorkingCopy {
 
     /// Whether the trees are being built from the rows, which takes time proportional to their number.
     pub(super) fn is_building(&self) -> bool {
-        matches!(self.unread, Unread::Rows(..)) || self.pending.iter().any(|rows| rows.sequence.is_none())
+        self.build.is_some()
     }
 
     /// Whether the next step must [read](WorkingCopy::read) from disk.
     pub(super) fn needs_disk_read(&self) -> bool {
-        self.is_head_stale || self.pending.is_empty() && self.unread != Unread::Nothing
+        self.is_head_stale || self.pending.is_empty() && self.has_unread_rows()
+    }
+
+    fn has_unread_rows(&self) -> bool {
+        self.build.is_some() || self.unread_log.is_some()
     }
 
     /// Whether all delivered commits have been applied.
@@ -111,12 +128,9 @@ impl WorkingCopy {
 
     /// The first log entry that has been delivered or read, but not applied.
     pub(super) fn first_unapplied(&self) -> Option<Sequence> {
-        let unread = match self.unread {
-            Unread::Nothing => None,
-            Unread::Log(sequence) => Some(sequence),
-            Unread::Rows(_, sequence) => sequence,
-        };
-        self.pending.iter().filter_map(|rows| rows.sequence).chain(unread).min()
+        let sequence_of =
+            |rows: &PendingRows| if let Origin::Log(sequence) = rows.origin { Some(sequence) } else { None };
+        self.pending.iter().filter_map(sequence_of).chain(self.unread_log).min()
     }
 
     /// An estimate of the memory that the copy takes.
@@ -135,37 +149,37 @@ impl WorkingCopy {
             self.is_head_stale = true;
         }
         // While the copy is behind, new commits wait in the log instead of in memory.
-        let is_behind = self.unread != Unread::Nothing || self.pending.len() > PENDING_COMMITS_MAX;
+        let is_behind = self.has_unread_rows() || self.pending.len() > PENDING_COMMITS_MAX;
         for commit in delivery.commits {
             self.lacks_long_string &= commit.head.base() <= self.head.base();
             self.head = self.head.merge(&commit.head);
             if is_behind {
                 self.require_log_from(commit.sequence);
             } else if !commit.elements.is_empty() {
-                let sequence = Some(commit.sequence);
-                self.pending.push_back(PendingRows { sequence, bytes: commit.elements, applied_bytes: 0 });
+                self.push_pending(Origin::Log(commit.sequence), commit.elements);
             }
         }
         self.raise_base(flush_version);
     }
 
     fn require_log_from(&mut self, sequence: Sequence) {
-        self.unread = match self.unread {
-            Unread::Nothing => Unread::Log(sequence),
-            Unread::Log(first) => Unread::Log(first.min(sequence)),
-            Unread::Rows(id, first) => {
-                Unread::Rows(id, Some(first.map_or(sequence, |first| first.min(sequence))))
-            }
-        };
+        self.unread_log = Some(self.unread_log.map_or(sequence, |first| first.min(sequence)));
+    }
+
+    fn push_pending(&mut self, origin: Origin, bytes: Vec<u8>) {
+        self.pending.push_back(PendingRows { origin, bytes, applied_bytes: 0 });
     }
 
     /// Drops the elements that the register or `flush_version` supersedes.
     fn raise_base(&mut self, flush_version: Version) {
         let (base, row_count) = (self.head.base().max(flush_version), self.elements.row_count());
-        if self.elements.is_split_by(base) {
+        if self.elements.is_split_by(base)
+            || self.is_building() && row_count > 0 && !self.elements.is_newer_than(base)
+        {
             // Filtering the trees would load all of them into memory. This is rare, because it takes a deletion that
             // arrives after a newer write. All finished commits are in the rows, so none needs to be replayed.
-            (self.elements, self.unread) = (Elements::default(), Unread::Rows(ElementId::FIRST, None));
+            (self.elements, self.build) = (Elements::default(), Some(BuildPosition::Rows(ElementId::FIRST)));
+            self.unread_log = None;
             self.pending.clear();
         }
         self.elements.raise_base(base);
@@ -176,24 +190,45 @@ impl WorkingCopy {
     /// `build_bytes` bytes.
     pub(super) fn read(
         &mut self,
-        engine: &dyn Engine,
+        (engine, write): (&dyn Engine, WriteBatch<'_>),
         (id, key): (u64, KeyRef<'_>),
         flush_version: Version,
         build_bytes: usize,
     ) -> Result<(), StorageError> {
-        match self.unread {
+        match (self.build.clone(), self.unread_log) {
             _ if !self.pending.is_empty() => {}
-            Unread::Nothing => {}
-            Unread::Log(first) => {
-                self.unread = self.read_log(engine, id, first)?.map_or(Unread::Nothing, Unread::Log)
-            }
-            Unread::Rows(first_id, log_start) => {
+            (Some(BuildPosition::Rows(first_id)), _) => {
+                if first_id == ElementId::FIRST {
+                    // An earlier build may have been abandoned.
+                    delete_spilled(engine, write, id)?;
+                }
                 let reader = LargeKeyReader::open(engine, key, flush_version)?;
-                self.unread = match self.read_rows(&reader, first_id, build_bytes)? {
-                    Some(next_id) => Unread::Rows(next_id, log_start),
-                    None => log_start.map_or(Unread::Nothing, Unread::Log),
-                };
+                let (mut rows, next_id) = read_rows(&reader, first_id, build_bytes)?;
+                let is_whole = first_id == ElementId::FIRST && next_id.is_none();
+                if !is_whole {
+                    rows.spill(write, id, first_id)?;
+                }
+                self.push_pending(
+                    if is_whole { Origin::AllRows } else { Origin::SomeRows },
+                    rows.into_rows(),
+                );
+                self.build = Some(
+                    next_id.map_or_else(|| BuildPosition::Spilled(spill_key(id, &[])), BuildPosition::Rows),
+                );
             }
+            (Some(BuildPosition::Spilled(start)), _) => {
+                let mut rows = Vec::new();
+                let next = read_spilled(engine, (id, &start), LOG_READ_BYTES, &mut rows)?;
+                self.push_pending(Origin::Spilled, rows);
+                self.build = Some(next.map_or(BuildPosition::End, BuildPosition::Spilled));
+            }
+            (Some(BuildPosition::End), _) => {
+                self.elements.is_score_index_complete().then_some(()).ok_or_else(|| corrupt(Malformed))?;
+                delete_spilled(engine, write, id)?;
+                self.build = None;
+            }
+            (None, Some(first)) => self.unread_log = self.read_log(engine, id, first)?,
+            (None, None) => {}
         }
         // Read the register last, so that a deletion is known before the elements that were written after it.
         let head = LargeKeyReader::open(engine, key, Version::ZERO)?.read_head(IncludeStrings::Short)?;
@@ -216,50 +251,16 @@ impl WorkingCopy {
             &log_key(id, first),
             Some(&log_key(id, Sequence::MAX)),
             &mut |key, value| {
-                let sequence = Some(sequence_of(key)?);
+                let sequence = sequence_of(key)?;
                 if read_bytes >= LOG_READ_BYTES {
-                    next = sequence;
+                    next = Some(sequence);
                     return Ok(Advance::Stop);
                 }
                 read_bytes += value.len();
-                self.pending.push_back(PendingRows { sequence, bytes: value.to_vec(), applied_bytes: 0 });
+                self.push_pending(Origin::Log(sequence), value.to_vec());
                 Ok(Advance::Next)
             },
         )?;
-        Ok(next)
-    }
-
-    /// Returns the element at which to continue, or `None` at the end of the rows.
-    fn read_rows(
-        &mut self,
-        reader: &LargeKeyReader<'_>,
-        first_id: ElementId,
-        bytes_max: usize,
-    ) -> Result<Option<ElementId>, StorageError> {
-        let (mut unsorted, mut ranges, mut next) = (Vec::new(), Vec::new(), None);
-        let rest = reader.scan(IncludeStrings::None, first_id, |id, version, content| {
-            if unsorted.len() > bytes_max {
-                next = Some(id);
-                return ElementAction::Stop;
-            }
-            let start = unsorted.len();
-            put_element_row(&mut unsorted, id, version, content);
-            let score =
-                content.filter(|_| id.kind == ElementKind::SortedSet).and_then(<[u8]>::last_chunk::<8>);
-            ranges.push((score.copied(), start..unsorted.len()));
-            ElementAction::Skip
-        })?;
-        let mut bytes = Vec::with_capacity(unsorted.len());
-        for (id, version, content) in rest.into_record().elements().into_iter().flat_map(Elements::rows) {
-            put_element_row(&mut bytes, id, version, content);
-        }
-        // The rows cover a small range of IDs, but all scores. In this order, they visit each page of the score index
-        // only once.
-        ranges.sort_by_key(|(score, _)| *score);
-        ranges
-            .into_iter()
-            .for_each(|(_, range)| bytes.extend_from_slice(unsorted.get(range).unwrap_or_default()));
-        self.pending.push_back(PendingRows { sequence: None, bytes, applied_bytes: 0 });
         Ok(next)
     }
 
@@ -269,11 +270,15 @@ impl WorkingCopy {
         &mut self,
         source: &Arc<dyn PageSource>,
         may_block: bool,
-    ) -> Result<(), StorageError> {
-        let resident_bytes_max = self.elements.resident_bytes() + STEP_BYTES_MAX;
+    ) -> Result<Applied, StorageError> {
+        let (resident_bytes, mut applied) = (self.elements.resident_bytes(), Applied::default());
+        let resident_bytes_max = resident_bytes + STEP_BYTES_MAX;
         for _ in 0..STEP_ROWS_MAX {
             self.elements.attach(source);
-            if self.is_head_stale || self.elements.resident_bytes() > resident_bytes_max {
+            if self.is_head_stale
+                || self.is_building() && !may_block
+                || self.elements.resident_bytes() > resident_bytes_max
+            {
                 break;
             }
             while self.pending.pop_front_if(|rows| rows.applied_bytes == rows.bytes.len()).is_some() {}
@@ -285,10 +290,39 @@ impl WorkingCopy {
             if !may_block && with_cached_pages(|| elements.touch_pages(id, version, content)).is_none() {
                 break;
             }
-            self.is_modified |= with_page_reads(|| elements.put(id, version, content))?;
+            let put = match rows.origin {
+                Origin::Log(_) | Origin::AllRows => Elements::put,
+                Origin::SomeRows => Elements::put_unindexed,
+                Origin::Spilled => Elements::index_member,
+            };
+            self.is_modified |= with_page_reads(|| put(elements, id, version, content))?;
+            applied.rows += 1;
+            applied.row_bytes += content.map_or(0, <[u8]>::len);
             rows.applied_bytes = rows.bytes.len() - reader.take_remaining().len();
         }
         self.pending.pop_front_if(|rows| rows.applied_bytes == rows.bytes.len());
-        Ok(())
+        Ok(Applied { node_bytes: self.elements.resident_bytes().saturating_sub(resident_bytes), ..applied })
     }
+}
+
+/// Reads about `bytes_max` of the rows from `first_id` on. Also returns the element at which to continue, or `None` at
+/// the end of the rows.
+fn read_rows(
+    reader: &LargeKeyReader<'_>,
+    first_id: ElementId,
+    bytes_max: usize,
+) -> Result<(RowBuffer, Option<ElementId>), StorageError> {
+    let (mut rows, mut next) = (RowBuffer::default(), None);
+    let rest = reader.scan(IncludeStrings::None, first_id, |id, version, content| {
+        if rows.bytes() > bytes_max {
+            next = Some(id);
+            return ElementAction::Stop;
+        }
+        rows.push(id, version, content);
+        ElementAction::Skip
+    })?;
+    for (id, version, content) in rest.into_record().elements().into_iter().flat_map(Elements::rows) {
+        rows.push(id, version, content);
+    }
+    Ok((rows, next))
 }

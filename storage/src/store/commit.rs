@@ -141,6 +141,7 @@ impl Store {
         batch.begin_in_cache(&self.cache);
         let paged_rows = self.begin_paged_commits(batch);
         let pending_dirty_marks = self.tree.begin_commit(batch);
+        self.change_index.log_rows(batch);
         if self.space.record_write(batch.bytes()) {
             self.space.update(self.engine.disk_space(), None);
         }

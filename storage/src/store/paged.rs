@@ -1,17 +1,16 @@
 //! The store's part of [paged collections](crate::paged): it decides which keys are paged, passes their commits on,
 //! reads them, and maintains their pages.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use super::Store;
 use super::hints::PASS_ATTEMPTS_MAX;
 use crate::batch::{Batch, ParsedRow};
-use crate::elements::{Elements, with_cached_pages, with_page_reads};
+use crate::elements::{ElementId, Elements, with_cached_pages, with_page_reads};
 use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::key::{KeyRef, Slot};
+use crate::key::{KeyRef, Projection, Slot};
 use crate::key_counts::ExpiryTransition;
 use crate::paged::{Commit, Disk, PagedCollection, Snapshot};
 use crate::read::IncludeStrings;
@@ -24,22 +23,37 @@ use crate::visibility::Visibility;
 const MAINTAINED_COLLECTIONS_MAX: usize = 256;
 const MAINTENANCE_STEPS_MAX: usize = 32;
 
-/// The number of steps, of some milliseconds each, that a shutdown spends on one collection.
-const SHUTDOWN_STEPS_MAX: usize = 2_048;
+/// A shutdown spends this many steps, of some milliseconds each, on all collections together. That suffices to build
+/// a sorted set of four million members.
+const SHUTDOWN_STEPS_MAX: usize = 8_192;
+
+/// The log of a dormant collection is discarded once it has this many rows.
+const DORMANT_LOGGED_ROWS_MAX: usize = 1 << 20;
 
 /// The deletions of at least this many pages are flushed after this many maintenance calls without a deletion.
 /// RocksDB frees the space only once the deletions have left the memtable.
 const FLUSHED_DELETIONS_MIN: usize = 256;
 const IDLE_CALLS_BEFORE_FLUSH: usize = 50;
 
-/// The pause between two checks of whether a key is still being written.
-const WRITE_POLL_INTERVAL: Duration = Duration::from_micros(100);
-
 /// The state of [`Store::maintain_pages`].
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct PageMaintenance {
     unflushed_deletions: usize,
     idle_calls: usize,
+    /// The collection whose trees are being built. Builds take turns, because each needs a sort buffer.
+    build: Weak<PagedCollection>,
+}
+
+impl PageMaintenance {
+    fn may_build(&mut self, collection: &Arc<PagedCollection>) -> bool {
+        let is_other =
+            |other: Arc<PagedCollection>| !Arc::ptr_eq(&other, collection) && other.is_build_in_progress();
+        let may_build = !self.build.upgrade().is_some_and(is_other);
+        if may_build {
+            self.build = Arc::downgrade(collection);
+        }
+        may_build
+    }
 }
 
 /// The rows of a batch that belong to paged keys.
@@ -120,16 +134,31 @@ impl Store {
     /// its pages.
     pub(super) fn begin_paging(&self, key: KeyRef<'_>) -> Option<Arc<PagedCollection>> {
         let (_salvage_guard, _creation_guard) = (self.salvage_lock.read_recursive(), self.paging_lock.lock());
+        self.paged.find(key).or_else(|| self.create_paged(key))
+    }
+
+    /// Replaces `collection` with a dormant one that has no pages and no log.
+    fn make_dormant(&self, collection: &Arc<PagedCollection>) -> Result<(), StorageError> {
+        let (_salvage_guard, _creation_guard) = (self.salvage_lock.read_recursive(), self.paging_lock.lock());
+        self.drop_pages(Arc::clone(collection))?;
+        if self.paged.find(collection.key()).is_none() {
+            self.create_paged(collection.key()).inspect(|successor| successor.demand.set_dormant());
+        }
+        Ok(())
+    }
+
+    /// The caller must hold the salvage lock and the paging lock.
+    fn create_paged(&self, key: KeyRef<'_>) -> Option<Arc<PagedCollection>> {
         let await_writes = || {
             while !self.begin_exclusive(key.hash64(), PASS_ATTEMPTS_MAX) {
                 self.check_poison()?;
-                std::thread::sleep(WRITE_POLL_INTERVAL);
+                self.tree.await_commits(false);
             }
             self.cache.finish_deletion(key.hash64(), key);
             Ok(())
         };
         let create = || self.with_disk(|disk| self.paged.create(disk, key, await_writes)).ok();
-        self.paged.find(key).or_else(|| (!self.is_full()).then(create)?)
+        (!self.is_full()).then(create)?
     }
 
     /// Writes `batch` with `write`. If `key` is paged, also drops its pages in that batch.
@@ -157,11 +186,20 @@ impl Store {
         strings: IncludeStrings,
         may_wait: bool,
     ) -> Result<Option<Record>, StorageError> {
+        let element_count = match key.projection {
+            Projection::Whole => {
+                collection.demand.record_whole_read();
+                0
+            }
+            Projection::WholeIfReady if !may_wait && collection.demand.is_in_doubt() => return Ok(None),
+            Projection::WholeIfReady => 0,
+            Projection::Elements(ids) => ElementId::decode_all(ids).count(),
+        };
         loop {
             let snapshot = match tier {
                 Tier::Memory => self.paged.try_read(collection),
                 _ if may_wait => self.with_disk(|disk| self.paged.read(disk, collection, usize::MAX))?,
-                _ => self.with_disk(|disk| self.paged.read_soon(disk, collection))?,
+                _ => self.with_disk(|disk| self.paged.read_soon(disk, collection, element_count))?,
             };
             let Some(Snapshot { mut record, id, omits_long_string }) = snapshot else { return Ok(None) };
             if omits_long_string && strings == IncludeStrings::All {
@@ -188,15 +226,21 @@ impl Store {
         }
     }
 
-    /// Whether `key`, which [`Store::read_unless_large`] has declined to read, must be read in full before
-    /// [`Store::load`] can return it. If not, the load only has to apply recent writes.
+    /// Whether `key`, which [`Store::read_unless_large`] has declined to read, should be loaded only by a command
+    /// that needs all of it. If not, [`Store::load`] only has to apply recent writes.
     pub fn needs_full_scan(&self, key: KeyRef<'_>) -> bool {
-        self.paged.find(key).is_none_or(|collection| collection.is_building())
+        self.paged
+            .find(key)
+            .is_none_or(|collection| collection.is_building() || collection.demand.is_in_doubt())
     }
 
     /// Removes the tombstones up to `gc_watermark` from the pages of `key`, if it has any.
     pub(super) fn purge_pages(&self, key: KeyRef<'_>, gc_watermark: Hlc) -> Result<(), StorageError> {
         self.paged.find(key).map_or(Ok(()), |collection| {
+            if collection.demand.is_dormant() {
+                // Only its log can hold tombstones.
+                return self.make_dormant(&collection);
+            }
             self.with_disk(|disk| self.paged.purge(disk, &collection, gc_watermark))
         })
     }
@@ -220,8 +264,14 @@ impl Store {
         self.with_disk(|disk| self.paged.free_memory(disk))?;
         let (mut has_more_work, mut result) = (false, Ok(()));
         for collection in self.paged.due_collections(MAINTAINED_COLLECTIONS_MAX) {
-            // A build takes much space, and can wait.
-            if !(collection.is_building() && self.is_full()) {
+            let is_dormant = collection.demand.remains_dormant();
+            if collection.demand.is_absent()
+                || is_dormant && collection.logged_rows() > DORMANT_LOGGED_ROWS_MAX
+            {
+                result = result.and(self.make_dormant(&collection));
+            } else if !is_dormant
+                && (!collection.is_building() || !self.is_full() && maintenance.may_build(&collection))
+            {
                 let is_done = self.maintain_collection(collection, MAINTENANCE_STEPS_MAX);
                 has_more_work |= is_done == Ok(false);
                 result = result.and(is_done.map(drop));
@@ -260,8 +310,14 @@ impl Store {
     /// Checkpoints the paged collections that would otherwise load slowly after a restart. Errors are ignored,
     /// because the logs are replayed instead.
     pub(super) fn checkpoint_before_shutdown(&self) {
+        let mut steps = 0..SHUTDOWN_STEPS_MAX;
         for collection in self.paged.with_long_logs() {
-            let _ = self.maintain_collection(collection, SHUTDOWN_STEPS_MAX);
+            while !(collection.is_building() && self.is_full())
+                && steps.next().is_some()
+                && self.maintain_collection(Arc::clone(&collection), 1) == Ok(false)
+            {
+                let _ = self.with_disk(|disk| self.paged.collect_garbage(disk));
+            }
         }
     }
 

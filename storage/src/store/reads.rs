@@ -14,6 +14,8 @@ use crate::read::{self, IncludeStrings, RecordAssembler};
 use crate::record::Record;
 use crate::version::Hlc;
 
+const LOAD_ATTEMPTS_MAX: usize = 8;
+
 impl Store {
     /// Reads `key` from memory only: row cache, memtables and block cache. Returns `None` if disk I/O is
     /// needed. The record may be paged.
@@ -192,9 +194,12 @@ impl Store {
 
     /// Reads a large collection from its pages. If it has none and cannot get any, reads all of its rows instead.
     fn load_large(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        // The second attempt follows if the pages have turned out to be corrupt, or have just been dropped.
-        for _ in 0..2 {
+        // Another attempt follows if the pages have turned out to be corrupt, or have just been dropped.
+        for _ in 0..LOAD_ATTEMPTS_MAX {
             let Some(collection) = self.paged.find(key).or_else(|| self.begin_paging(key)) else { break };
+            if collection.is_building() && self.is_full() {
+                break;
+            }
             if !collection.has_failed()
                 && let Ok(Some(record)) =
                     self.read_paged(&collection, key, Tier::Disk, IncludeStrings::All, true)

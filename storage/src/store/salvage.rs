@@ -84,6 +84,7 @@ impl Store {
         incomplete_slots.union_with(slots);
         let mut batch = Batch::default();
         incomplete::put(&incomplete_slots, &mut batch);
+        self.change_index.invalidate(&mut batch);
         for slot in slots.iter() {
             let current = self.engine.get(Family::Meta, hints::repair_mark_name(slot).as_bytes())?;
             let hlc = self.clock_ceiling();

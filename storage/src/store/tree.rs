@@ -104,6 +104,19 @@ impl Store {
         Ok(usize::try_from(self.tree.marks.dirty_segment_count()).unwrap_or(usize::MAX))
     }
 
+    /// Makes the next [`Store::range_digests`] of `slots` read and hash all of their rows.
+    pub fn discard_digests(&self, slots: &SlotSet) -> Result<(), StorageError> {
+        // A step that is in progress would declare the slots fresh, although it began earlier.
+        let _hashing_guard = self.tree.hashing_lock.lock();
+        self.tree
+            .make_stale(&slots.iter().collect::<Vec<_>>(), Batch::default(), |batch| self.write_meta(batch))
+    }
+
+    /// The number of keys in `slots` when they were last hashed, including deleted keys.
+    pub fn hashed_key_count(&self, slots: &SlotSet) -> u64 {
+        slots.iter().map(|slot| self.tree.root(slot).digest.keys).sum()
+    }
+
     /// Statistics of the Merkle trees.
     pub fn tree_stats(&self) -> TreeStats {
         self.tree.stats()

@@ -10,6 +10,7 @@
 
 #[cfg(feature = "rocksdb")]
 mod bloom_filters;
+mod change_index;
 #[path = "../common/mod.rs"]
 mod common;
 mod contract;

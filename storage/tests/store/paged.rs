@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use gyre_storage::{
-    Cell, Element, ElementId, ElementKind, GcWatermark, Hlc, KeyRef, MemoryDisk, Patch, Record, Row, Store,
-    UnixMillis, encode_score, with_cached_pages, with_page_reads,
+    Cell, Element, ElementId, ElementKind, GcWatermark, Hlc, KeyRef, MemoryDisk, Patch, Projection, Record,
+    Row, Store, UnixMillis, encode_score, with_cached_pages, with_page_reads,
 };
 use proptest::prelude::*;
 
@@ -20,6 +20,8 @@ contract! {
     readers_see_whole_commits_while_several_threads_write_and_checkpoint,
     tombstone_gc_shrinks_the_pages_and_finally_drops_them,
     a_long_string_replaces_a_paged_collection,
+    building_the_score_index_writes_each_page_about_once,
+    a_bulk_load_stops_rewriting_pages_unless_the_collection_is_read_whole,
     the_rows_since_a_timestamp_are_found_without_reading_the_older_ones,
 }
 
@@ -111,6 +113,50 @@ fn a_read_after_a_restart_touches_only_a_few_pages(disk: &Disk) {
     assert_eq!(with_page_reads(|| elements.nth_by_score(2_000).unwrap().score()), Ok(2_000.0));
     assert_eq!(with_cached_pages(|| elements.score_rank(|score, _| score < 2_000.5)), Some(2_001));
     assert!(store.stats().pages.pages_read < 40, "{:?}", store.stats().pages);
+}
+
+/// The members in `numbers`, with scores in no particular order.
+fn shuffled(numbers: std::ops::Range<u64>) -> impl Iterator<Item = (u64, Option<u64>)> {
+    numbers.map(|member| (member, Some(member.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40)))
+}
+
+fn building_the_score_index_writes_each_page_about_once(disk: &Disk) {
+    let store = open(disk, 1 << 20);
+    write(&store, 1, shuffled(0..20_000));
+    assert_matches_rows(&store);
+    // Two trees with two or three entries per node have up to 40,000 nodes.
+    assert!(store.stats().pages.pages_written < 50_000, "{:?}", store.stats().pages);
+}
+
+fn a_bulk_load_stops_rewriting_pages_unless_the_collection_is_read_whole(disk: &Disk) {
+    let store = disk.open_with(|options| *options = options.clone().with_row_cache(1 << 20)).unwrap();
+    fill(&store, 1_000);
+    let if_ready = key().with_projection(Projection::WholeIfReady);
+    let load = |rounds: std::ops::Range<u64>, needs_whole: bool| {
+        let pages_before = store.stats().pages.pages_written;
+        for round in rounds {
+            if store.read_unless_large(if_ready, true).unwrap().is_none() && needs_whole {
+                assert_eq!(store.load(key()).unwrap().elements().unwrap().len(KIND) as u64, round * 10);
+            }
+            write(&store, round, shuffled(round * 10..round * 10 + 10));
+            store.maintain_pages().unwrap();
+        }
+        store.stats().pages.pages_written - pages_before
+    };
+    load(100..300, true);
+    assert!(load(300..310, true) > 0);
+    for round in 310..700 {
+        let named = key().with_projection(Projection::NO_ELEMENTS);
+        store.read_unless_large(named, true).unwrap().expect("named elements are always available");
+        load(round..round + 1, false);
+    }
+    assert_eq!(load(700..900, false), 0);
+    (0..30).for_each(|_| settle(&store));
+    assert!(
+        store.read_unless_large(if_ready, true).unwrap().is_some(),
+        "the pages return once the writes pause"
+    );
+    assert_matches_rows(&store);
 }
 
 fn removed_members_do_not_add_to_the_cost_of_a_read(disk: &Disk) {

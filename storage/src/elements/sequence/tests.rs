@@ -1,3 +1,5 @@
+//! Tests of the B-tree, against a `BTreeMap`.
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;

@@ -19,7 +19,7 @@ const PAUSES_MAX: usize = 2_000;
 pub(super) fn is_backlogged(db: &DB, family: Family) -> bool {
     let Some(handle) = db.cf_handle(family.name()) else { return false };
     let immutable_memtables = db.property_int_value_cf(&handle, properties::NUM_IMMUTABLE_MEM_TABLE);
-    let level0_files = db.property_int_value_cf(&handle, &properties::num_files_at_level(0));
+    let level0_files = db.property_int_value_cf(&handle, properties::num_files_at_level(0));
     immutable_memtables.ok().flatten() > Some(0) || level0_files.ok().flatten() >= Some(LEVEL0_FILES_MAX)
 }
 

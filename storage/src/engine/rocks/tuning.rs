@@ -47,8 +47,8 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 /// least `DELETIONS_TRIGGER` deletions.
 const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
-/// An SST file of pages is compacted if at least this fraction of its entries are deletions.
-const PAGE_DELETIONS_RATIO: f64 = 0.7;
+/// An SST file of pages or of the change index is compacted if at least this fraction of its entries are deletions.
+const DERIVED_DELETIONS_RATIO: f64 = 0.7;
 
 const BLOCK_BYTES: usize = 8 << 10;
 
@@ -91,6 +91,7 @@ impl Tuning {
             _ if name == Family::Expiry.name() => self.expiry_family_options(),
             _ if name == Family::Dirty.name() => self.common_options(SMALL_MEMTABLE_BYTES, DIRTY_MARK_BITS),
             _ if name == Family::Pages.name() => self.page_family_options(),
+            _ if name == Family::ChangeIndex.name() => self.change_index_options(),
             _ => self.common_options(SMALL_MEMTABLE_BYTES, u32::BITS),
         }
     }
@@ -134,7 +135,15 @@ impl Tuning {
         let memtable_bytes = (self.memtable_bytes / 2).max(ROW_MEMTABLE_BYTES_MIN);
         let mut options = self.with_common_options(Options::default(), memtable_bytes, true);
         options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
-        options.add_compact_on_deletion_collector_factory(0, 0, PAGE_DELETIONS_RATIO);
+        options.add_compact_on_deletion_collector_factory(0, 0, DERIVED_DELETIONS_RATIO);
+        options
+    }
+
+    /// The change index is appended to, and its entries are deleted soon afterward.
+    fn change_index_options(&self) -> Options {
+        let mut options = self.with_common_options(Options::default(), SMALL_MEMTABLE_BYTES, false);
+        options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
+        options.add_compact_on_deletion_collector_factory(0, 0, DERIVED_DELETIONS_RATIO);
         options
     }
 
