@@ -22,7 +22,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gyre_cluster::node::NodeId;
-use gyre_cluster::repair::{Repair, RepairConfig, RepairEffect, RepairWork, VerifiedTimes, WorkId};
+use gyre_cluster::repair::{
+    Repair, RepairConfig, RepairEffect, RepairMode, RepairWork, VerifiedTimes, WorkId,
+};
 use gyre_cluster::ring::{Ring, RingMember};
 use gyre_cluster::time::MonoMicros;
 use gyre_storage::tree::PrefixRange;
@@ -115,7 +117,7 @@ impl NodePair {
         let mut cost =
             SessionCost { bytes: 0, messages: 0, rows: 0, keys_listed: 0, elapsed: Duration::ZERO };
         let initiator = usize::from(!self.nodes[0].repair.status(self.now).pairs[0].is_initiator);
-        self.nodes[initiator].repair.request_repair(slots);
+        self.nodes[initiator].repair.request_repair(slots, RepairMode::Incremental);
         let mut is_done = false;
         while !is_done {
             self.now = self.now + Duration::from_millis(1);
@@ -147,7 +149,7 @@ impl NodePair {
                             cost.keys_listed += stats.keys_listed;
                             is_done = true;
                         }
-                        RepairEffect::Save(_) => self.nodes[index].repair.on_saved(true),
+                        RepairEffect::Save { .. } => self.nodes[index].repair.on_saved(true),
                         _ => {}
                     }
                 }

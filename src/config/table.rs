@@ -202,7 +202,8 @@ pub static SETTINGS: &[Setting] = &[
         max_hint_bytes, show, size),
     plain!("hint-replay-rate" "N" "a number of keys per second from 1 to 1000000" Node,
         "Rate limit of hinted handoff, in keys per second. No node sends faster than this, and no node \
-         receives faster than this from all other nodes combined",
+         receives faster than this from all other nodes combined. While its clients are slow, a node \
+         reduces its rate, down to 2000",
         hint_replay_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
     plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" Node,
         "Interval between passes of the expiry sweeper, which frees the values of expired keys", ttl_sweep_interval_seconds, show,
@@ -220,7 +221,8 @@ pub static SETTINGS: &[Setting] = &[
         "Maximum number of records per second that this node sends and receives for anti-entropy",
         repair_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
     plain!("streaming-rate" "N" "a number of records per second from 1 to 1000000" Node,
-        "Maximum number of records per second that this node sends and receives during rebalancing",
+        "Maximum number of records per second that this node sends and receives during rebalancing. While its \
+         clients are slow, a node reduces its rate, down to 20000",
         streaming_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
     plain!("replace-after" "SECONDS" "a number of seconds; 0 means never" Cluster,
         "How long a node may be down before it is removed from the cluster and the remaining nodes \

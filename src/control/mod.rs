@@ -176,6 +176,7 @@ fn control_context(worker: &Worker) -> ControlContext {
         are_keys_tracked: node.are_keys_tracked(),
         do_workers_have_same_peers: node.peers.all_workers_have_same_peers(),
         is_stopping: node.is_drained(),
+        foreground: *node.foreground_counts.lock(),
     }
 }
 
@@ -230,8 +231,7 @@ impl ControlShell {
         let (node, context) = (self.worker.node(), control_context(&self.worker));
         // Refresh the status immediately after a repair request, so that the client that made the request
         // sees that the repair has started.
-        let is_repair_request =
-            matches!(input, ControlInput::RepairOwnSlots | ControlInput::RepairEverywhere(_));
+        let is_repair_request = matches!(input, ControlInput::Repair { .. });
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
         core.step(&context, input, &mut effects);

@@ -254,6 +254,7 @@ fn repair_command() -> Command {
     query_command("repair", "Run anti-entropy repair between a node and its peers now")
         .arg(slot)
         .arg(all)
+        .arg(flag("full").help("Read and compare all data, not only what was written since the last repair"))
         .args_conflicts_with_subcommands(true)
         .subcommand(query_command("status", "Show the progress and statistics of anti-entropy repair"))
 }
@@ -308,7 +309,7 @@ fn run_repair(matches: &ArgMatches) -> Result<(), CliError> {
         None if matches.get_flag("all") => RepairScope::All,
         None => RepairScope::Node,
     };
-    status::repair::run(&node_client(matches), scope, matches.get_flag("json"))
+    status::repair::run(&node_client(matches), scope, matches.get_flag("full"), matches.get_flag("json"))
 }
 
 fn topology_command() -> Command {

@@ -13,6 +13,7 @@ pub mod busy;
 pub mod clients;
 pub mod control_plane;
 pub mod disk;
+mod foreground;
 pub mod large;
 pub mod links;
 pub mod locks;
@@ -74,6 +75,7 @@ pub struct Worker {
     timer_deadline: Cell<MonoMicros>,
     /// Average duration of a disk read in the latest batch of reads.
     read_latency: Cell<Duration>,
+    pub foreground: foreground::ForegroundCounter,
     /// The cluster members for which this worker has spawned a task that keeps an outbound link open.
     dialed_members: RefCell<HashSet<NodeId>>,
     control_plane: OnceCell<Rc<dyn ControlPlane>>,
@@ -136,6 +138,7 @@ impl Worker {
             timer_wakeup: Notify::new(),
             timer_deadline: Cell::new(MonoMicros(u64::MAX)),
             read_latency: Cell::new(Duration::MAX),
+            foreground: foreground::ForegroundCounter::default(),
             dialed_members: RefCell::default(),
             control_plane: OnceCell::new(),
             is_stop_requested: Cell::new(false),

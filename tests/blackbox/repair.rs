@@ -44,7 +44,7 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     // First repair one slot on all of its replicas, which takes one session for each of the three pairs of
     // replicas. Then repair all slots of node 0, which takes one session with each of its two peers.
     repair(&cluster, 0, &["--slot", "77"]);
-    repair(&cluster, 0, &[]);
+    repair(&cluster, 0, &["--full"]);
     let sessions_afterward: u64 =
         (0..3).map(|index| completed_sessions(&repair(&cluster, index, &["status"]))).sum();
     assert!(sessions_afterward >= sessions + 3 + 2, "{sessions} before, {sessions_afterward} after");
@@ -60,6 +60,7 @@ fn invalid_repair_arguments_are_rejected() {
         ("GYRE REPAIR SLOT 16384", "ERR Invalid slot"),
         ("GYRE REPAIR SLOT x", "ERR Invalid slot"),
         ("GYRE REPAIR SLOT", "ERR syntax error"),
+        ("GYRE REPAIR STATUS FULL", "ERR syntax error"),
         ("GYRE REPAIR NOW", "ERR syntax error"),
     ] {
         assert_eq!(client.run(line).error(), error, "{line}");

@@ -8,6 +8,7 @@ use gyre_storage::{EvictionSample, Hint, Hlc, SlotSet, StorageError};
 
 use super::bootstrap::SeedEvent;
 use super::job::{JobResult, StorageJob};
+use super::pacer::ForegroundCounts;
 use crate::actor::Actor;
 use crate::bootstrap::BootstrapOptions;
 use crate::clock::agreement::{ClockVerdict, Skew};
@@ -18,6 +19,7 @@ use crate::message::ClockReading;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::paxos::ProposalStatus;
+use crate::repair::RepairMode;
 use crate::repair::{REPAIR_INTERVAL_DEFAULT, REPAIR_RATE_DEFAULT, RepairError, RepairStatus, TransferStats};
 use crate::ring::Ring;
 use crate::sweep::{SWEEP_INTERVAL_DEFAULT, SweepStatus};
@@ -56,7 +58,7 @@ pub struct ControlSettings {
     /// How long a node may be down before hints are no longer stored for it. Capped at half of
     /// `tombstone_grace`.
     pub hint_window: Duration,
-    /// The rate at which hints are *replayed* (delivered to the replicas that missed the writes), in keys per
+    /// The maximum rate at which hints are *replayed* (delivered to the replicas that missed the writes), in keys per
     /// second.
     pub hint_rate: u32,
     /// Interval between anti-entropy sessions. If zero, anti-entropy runs only where rows are known to be
@@ -112,6 +114,7 @@ pub struct ControlContext {
     pub do_workers_have_same_peers: bool,
     /// Whether the process is shutting down.
     pub is_stopping: bool,
+    pub foreground: ForegroundCounts,
 }
 
 /// An event for the control plane.
@@ -170,11 +173,13 @@ pub enum ControlInput {
         /// The epoch of that fence.
         epoch: u64,
     },
-    /// An operator requests that this node run anti-entropy for all of its slots, with the other replicas of
-    /// each slot.
-    RepairOwnSlots,
-    /// An operator requests that anti-entropy run for these slots on all of their replicas.
-    RepairEverywhere(SlotSet),
+    /// An operator requests anti-entropy.
+    Repair {
+        /// These slots are repaired on all of their replicas. If `None`, this node repairs all of its own slots with
+        /// their other replicas.
+        slots: Option<SlotSet>,
+        mode: RepairMode,
+    },
 }
 
 /// An action for the I/O shell to perform.

@@ -70,7 +70,12 @@ pub enum StorageJob {
     /// their keys.
     DeleteRecords(Vec<KeyRecord>),
     /// Persist the verified times of anti-entropy. This also syncs all previously committed rows to disk.
-    SaveVerifiedTimes(Vec<u8>),
+    SaveVerifiedTimes {
+        /// The encoded times.
+        verified_times: Vec<u8>,
+        /// See [`Store::persist_comparisons`].
+        oldest_needed: Hlc,
+    },
     /// Persist this node's Paxos vote on a ring transition.
     SaveVote(Vec<u8>),
     /// Raise the GC watermarks of these slots.
@@ -179,8 +184,9 @@ impl StorageJob {
                     |entry: &KeyRecord| store.delete_fallback_rows(entry.key(), &entry.record).map(drop);
                 JobResult::NoFollowUp("delete handed-off rows", records.iter().try_for_each(delete))
             }
-            StorageJob::SaveVerifiedTimes(bytes) => {
-                JobResult::VerifiedTimesSaved(store.meta_put(META_VERIFIED_TIMES, &bytes))
+            StorageJob::SaveVerifiedTimes { verified_times, oldest_needed } => {
+                let save = |()| store.meta_put(META_VERIFIED_TIMES, &verified_times);
+                JobResult::VerifiedTimesSaved(store.persist_comparisons(oldest_needed).and_then(save))
             }
             StorageJob::SaveVote(bytes) => JobResult::VoteSaved(store.meta_put_or_fail(META_VOTE, &bytes)),
             StorageJob::RaiseWatermarks(watermarks) => {

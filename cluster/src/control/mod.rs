@@ -21,6 +21,7 @@ mod eviction;
 mod gc;
 mod job;
 mod maintenance;
+mod pacer;
 mod peers;
 mod replicas;
 mod ring;
@@ -44,6 +45,8 @@ use clocks::ClockComparison;
 pub use job::{JobResult, StorageJob};
 use job::{META_DOWNTIMES, META_VERIFIED_TIMES};
 use maintenance::Maintenance;
+use pacer::Pacer;
+pub use pacer::{ForegroundCounts, SLOW_COMMAND_US};
 use peers::PeerAvailability;
 use timers::{Task, Timers};
 use tracking::Tracking;
@@ -104,6 +107,7 @@ pub struct Control {
     /// The nodes for which this node holds hints, as last announced to peers.
     hint_targets: HintTargetSet,
     repair: Repair,
+    pacer: Pacer,
     /// Results of anti-entropy jobs, each with the time at which it will be handled. Handling is delayed to
     /// leave CPU time for clients.
     throttled_results: Vec<(MonoMicros, JobResult)>,
@@ -185,6 +189,7 @@ impl Control {
                 verified_times.unwrap_or_default(),
                 now,
             ),
+            pacer: Pacer::default(),
             throttled_results: Vec::new(),
             sweeper: Sweeper::new(context.settings.sweep_interval, clock.skew_ms_max(), now),
             evictor: Evictor::default(),
@@ -241,8 +246,7 @@ impl Control {
                 self.timers.schedule(Task::Evict, now);
             }
             ControlInput::Fenced { epoch } => self.on_fenced(context, epoch),
-            ControlInput::RepairOwnSlots => self.request_repair(context, None),
-            ControlInput::RepairEverywhere(slots) => self.request_repair(context, Some(&slots)),
+            ControlInput::Repair { slots, mode } => self.request_repair(context, slots.as_ref(), mode),
         }
         self.announce_state_changes(context);
         self.start_tracking_if_needed(context);

@@ -9,17 +9,17 @@ use super::{
     Control, ControlContext, ControlEffect, ControlEvent, JobResult, NEVER, StorageJob, ok_or_log, send,
 };
 use crate::gossip::HintTargetSet;
-use crate::hints::ReplayEffect;
+use crate::hints::{REPLAY_RATE_MIN, ReplayEffect};
 use crate::message::Message;
 use crate::node::NodeId;
-use crate::repair::{Repair, RepairEffect};
+use crate::repair::{Repair, RepairEffect, RepairMode};
 use crate::time::MonoMicros;
+use crate::transition::STREAMING_RATE_MIN;
 use crate::wire::Malformed;
 
-/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is held back for the step's
-/// duration multiplied by this factor. That delays the next step, so that long anti-entropy sessions leave
-/// CPU time for clients. The only step that can be slow is the one that updates the Merkle digests of the
-/// keys written since the last session, and the rate limit in [`Repair`] does not cover that work.
+/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD` while clients are slow, its result is held back for the
+/// step's duration multiplied by this factor. That delays the next step, so that long anti-entropy sessions leave CPU
+/// time for clients. The rate limit in [`Repair`] does not cover the hashing of keys.
 const THROTTLE_FACTOR: u32 = 4;
 /// An anti-entropy step that takes less time than this is not throttled.
 const THROTTLE_THRESHOLD: Duration = Duration::from_millis(2);
@@ -33,7 +33,8 @@ impl Control {
     pub(super) fn replay_hints(&mut self, context: &ControlContext) -> MonoMicros {
         let settings = &context.settings;
         let window = settings.hint_window.min(settings.tombstone_grace / HINT_WINDOW_DIVISOR);
-        self.hints.set_limits(settings.hint_rate, window);
+        self.pacer.update(context.now.mono, context.foreground);
+        self.hints.set_limits(self.pacer.rate(REPLAY_RATE_MIN, settings.hint_rate), window);
         let mut core_effects = Vec::new();
         let stats = self.store.hint_stats();
         self.announce_hint_targets(context, &stats);
@@ -100,7 +101,12 @@ impl Control {
         let settings = context.settings;
         let is_in_transition =
             self.topology.as_ref().is_some_and(|topology| topology.plan.transition.is_some());
-        let rate = if is_in_transition { settings.streaming_rate } else { settings.repair_rate };
+        self.pacer.update(context.now.mono, context.foreground);
+        let rate = if is_in_transition {
+            self.pacer.rate(STREAMING_RATE_MIN, settings.streaming_rate)
+        } else {
+            settings.repair_rate
+        };
         self.with_repair(context, |repair, now, hlc, core_effects| {
             repair.set_limits(now, settings.repair_interval, rate);
             repair.tick(now, hlc, core_effects);
@@ -110,10 +116,15 @@ impl Control {
 
     /// Handles an operator's request to run anti-entropy. If `slots` is given, those slots are repaired on
     /// all of their replicas. Otherwise this node runs anti-entropy for all of its own slots.
-    pub(super) fn request_repair(&mut self, context: &ControlContext, slots: Option<&SlotSet>) {
+    pub(super) fn request_repair(
+        &mut self,
+        context: &ControlContext,
+        slots: Option<&SlotSet>,
+        mode: RepairMode,
+    ) {
         self.with_repair(context, |repair, _, _, core_effects| match slots {
-            Some(slots) => repair.request_repair_on_all_replicas(slots, core_effects),
-            None => repair.request_repair(&SlotSet::all()),
+            Some(slots) => repair.request_repair_on_all_replicas(slots, mode, core_effects),
+            None => repair.request_repair(&SlotSet::all(), mode),
         });
         self.timers.schedule(Task::Repair, context.now.mono);
     }
@@ -138,7 +149,10 @@ impl Control {
         elapsed: Duration,
     ) {
         let now = context.now.mono;
-        if matches!(job_result, JobResult::RepairStepDone(..)) && elapsed >= THROTTLE_THRESHOLD {
+        if matches!(job_result, JobResult::RepairStepDone(..))
+            && elapsed >= THROTTLE_THRESHOLD
+            && self.pacer.is_backing_off()
+        {
             let release_at = now + elapsed * THROTTLE_FACTOR;
             self.throttled_results.push((release_at, job_result));
             return self.timers.schedule(Task::ReleaseRepairResults, release_at);
@@ -197,7 +211,9 @@ impl Control {
             RepairEffect::LoadRepairMarks => ControlEffect::Job(StorageJob::LoadRepairMarks),
             RepairEffect::ClearMarks(marks) => ControlEffect::Job(StorageJob::ClearMarks(marks)),
             RepairEffect::DeleteRecords(records) => ControlEffect::Job(StorageJob::DeleteRecords(records)),
-            RepairEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveVerifiedTimes(bytes)),
+            RepairEffect::Save { verified_times, oldest_needed } => {
+                ControlEffect::Job(StorageJob::SaveVerifiedTimes { verified_times, oldest_needed })
+            }
             RepairEffect::SessionEnded { peer, stats, error } => {
                 ControlEffect::Log(ControlEvent::RepairSessionEnded { peer, stats, error })
             }

@@ -14,6 +14,7 @@ use super::{
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::paxos::{Paxos, PaxosEffect, PaxosMessage, Voter};
+use crate::repair::RepairMode;
 use crate::time::MonoMicros;
 use crate::topology::{Plan, Topology};
 use crate::transition::{MemberView, TransitionContext, TransitionEffect};
@@ -50,7 +51,9 @@ impl Control {
                     self.effects.push(ControlEffect::Fence { epoch, is_forced });
                 }
                 TransitionEffect::Repair(slots) => {
-                    self.with_repair(context, |repair, _, _, _| repair.request_repair(&slots));
+                    self.with_repair(context, |repair, _, _, _| {
+                        repair.request_repair(&slots, RepairMode::Incremental)
+                    });
                 }
                 TransitionEffect::Propose(plan) => {
                     self.with_paxos(context, |paxos, _, core_effects| {

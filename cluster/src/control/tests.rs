@@ -31,6 +31,7 @@ struct World {
     settings: ControlSettings,
     /// The duration that is reported to the control plane for each storage job.
     job_duration: Duration,
+    are_clients_slow: bool,
     /// How many inputs `World::deliver` has passed to the two control planes.
     input_count: u64,
 }
@@ -46,6 +47,7 @@ fn context(now_ms: u64, settings: ControlSettings) -> ControlContext {
         are_keys_tracked: false,
         do_workers_have_same_peers: true,
         is_stopping: false,
+        foreground: super::ForegroundCounts::default(),
     }
 }
 
@@ -89,7 +91,14 @@ impl World {
             Node { id: NodeId(id), control, store, emitted_effects: Vec::new() }
         };
         let nodes = [node(1), node(2)];
-        let mut world = World { nodes, now_ms: 0, settings, job_duration: Duration::ZERO, input_count: 0 };
+        let mut world = World {
+            nodes,
+            now_ms: 0,
+            settings,
+            job_duration: Duration::ZERO,
+            are_clients_slow: false,
+            input_count: 0,
+        };
         for node_index in 0..2 {
             let topology = topology();
             let ring = topology.plan.rings().joint;
@@ -104,7 +113,9 @@ impl World {
     fn deliver(&mut self, node_index: usize, input: ControlInput) {
         self.input_count += 1;
         let mut effects = Vec::new();
-        let context = context(self.now_ms, self.settings);
+        let slow_commands = if self.are_clients_slow { self.now_ms } else { 0 };
+        let foreground = super::ForegroundCounts { commands: self.now_ms, slow_commands };
+        let context = ControlContext { foreground, ..context(self.now_ms, self.settings) };
         self.nodes[node_index].control.step(&context, input, &mut effects);
         for effect in effects {
             match effect {
@@ -181,10 +192,10 @@ fn peers_see_each_other_as_up_and_replicas_converge() {
 }
 
 #[test]
-fn anti_entropy_is_throttled_when_its_storage_jobs_are_slow() {
-    let convergence_time_ms = |job_duration| {
+fn anti_entropy_is_throttled_when_its_storage_jobs_and_the_clients_are_slow() {
+    let convergence_time_ms = |job_duration, are_clients_slow| {
         let mut world = World::new();
-        world.job_duration = job_duration;
+        (world.job_duration, world.are_clients_slow) = (job_duration, are_clients_slow);
         (0..400).for_each(|key| world.write_key(key % 2, &format!("key-{key}")));
         while !(0..400).all(|key| world.has_key(0, &format!("key-{key}"))) {
             world.run_for(100);
@@ -193,7 +204,8 @@ fn anti_entropy_is_throttled_when_its_storage_jobs_are_slow() {
         world.now_ms
     };
     let (fast_jobs_ms, slow_jobs_ms) =
-        (convergence_time_ms(Duration::ZERO), convergence_time_ms(Duration::from_secs(1)));
+        (convergence_time_ms(Duration::ZERO, true), convergence_time_ms(Duration::from_secs(1), true));
+    assert_eq!(convergence_time_ms(Duration::from_secs(1), false), fast_jobs_ms);
     assert!(
         slow_jobs_ms > fast_jobs_ms + 4_000,
         "converged after {fast_jobs_ms} ms with fast jobs, {slow_jobs_ms} ms with slow ones"

@@ -45,18 +45,18 @@ use crate::ring::Ring;
 use crate::time::{MonoMicros, Now, millis};
 use target::Target;
 
-/// Default replay rate, in keys per second. It limits both the total that one node sends to all targets and
-/// the total that one target receives from all nodes. In a benchmark with five nodes on two cores, replaying
-/// 8,000 keys per second to one of them reduced client throughput by a quarter, so the default rate, which is
-/// a quarter of that rate, should reduce throughput by about 6%. If 500 distinct keys per second are written
-/// during a three-hour outage, replaying them at the default rate takes 45 minutes.
-pub const REPLAY_RATE_DEFAULT: u32 = 2_000;
+/// Default limit on the replay rate, in keys per second. It limits both the total that one node sends to all targets
+/// and the total that one target receives from all nodes.
+pub const REPLAY_RATE_DEFAULT: u32 = 1_000_000;
+/// The replay rate while clients are slow. In a benchmark with five nodes on two cores, replaying 8,000 keys per
+/// second to one of them reduced client throughput by a quarter, so this rate should reduce it by about 6%.
+pub const REPLAY_RATE_MIN: u32 = 2_000;
 /// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
 /// Hints read per page.
-const PAGE_HINTS: usize = 256;
+const PAGE_HINTS: usize = 2_048;
 /// Hints deleted per batch.
-const DELETE_BATCH_HINTS: usize = 64;
+const DELETE_BATCH_HINTS: usize = 256;
 /// The token bucket's capacity is `rate / BURST_DIVISOR` keys, which limits the burst after a pause.
 const BURST_DIVISOR: u64 = 10;
 /// Hints examined per step of an *expiry pass*, a scan that deletes obsolete hints
@@ -97,10 +97,10 @@ pub struct ReplayConfig {
 }
 
 impl ReplayConfig {
-    /// The default settings for the node with the ID `node` and the actor ID `actor`.
+    /// The minimum rate and the default settings, for the node with the ID `node` and the actor ID `actor`.
     #[must_use]
     pub fn new(node: NodeId, actor: u64) -> ReplayConfig {
-        let (rate, hint_window) = (REPLAY_RATE_DEFAULT, HINT_WINDOW_DEFAULT);
+        let (rate, hint_window) = (REPLAY_RATE_MIN, HINT_WINDOW_DEFAULT);
         ReplayConfig { node, actor, rate, hint_window, fallback_delay: FALLBACK_DELAY_DEFAULT }
     }
 }
@@ -313,6 +313,7 @@ impl HintedHandoff {
             Outcome::Failed(Failure::Unavailable { .. }) => return self.target(target).on_unreachable(now),
             _ => None,
         };
+        record.iter().for_each(|record| self.target(target).resize_window(record.bytes()));
         let is_replica = self.ring.is_replica(self.config.node, hint.key().slot());
         if record.is_some() && !is_replica && hint.sequence >= self.settled_below {
             return self.target(target).retain_hint(&hint);

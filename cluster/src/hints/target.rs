@@ -11,8 +11,11 @@ use super::{DeliveredHint, HintTargetStatus, ReplayEffect, TOKENS_PER_KEY};
 use crate::node::NodeId;
 use crate::time::{MonoMicros, Now};
 
-/// Maximum number of records in flight to a target.
-const IN_FLIGHT_MAX: usize = 32;
+/// The *window* is the maximum number of records in flight to a target. It starts at the minimum, and grows with each
+/// acknowledgment, up to the maximum or until records of the acknowledged size would fill [`WINDOW_BYTES`].
+const WINDOW_MIN: usize = 32;
+const WINDOW_MAX: usize = 512;
+const WINDOW_BYTES: usize = 1 << 20;
 /// Backoff after a target's first failure; it doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -41,6 +44,7 @@ pub(super) struct Target {
     /// Whether a page is being read.
     is_reading: bool,
     in_flight: usize,
+    window: usize,
     /// The number of tokens in the token bucket that limits the replay rate to this target.
     tokens: u64,
     /// Acknowledged hints that have yet to be deleted.
@@ -64,6 +68,7 @@ pub(super) struct Target {
 impl Target {
     pub(super) fn new(started_at: MonoMicros) -> Target {
         Target {
+            window: WINDOW_MIN,
             down_since: started_at,
             paused_until: started_at,
             rate_measured_at: started_at,
@@ -196,7 +201,7 @@ impl Target {
 
     /// Returns the next hint to replay. Hints in `retained_hints` are skipped until a later pass.
     pub(super) fn next_hint(&mut self, now: MonoMicros) -> Option<Hint> {
-        if !self.is_ready(now) || self.in_flight >= IN_FLIGHT_MAX || self.tokens < TOKENS_PER_KEY {
+        if !self.is_ready(now) || self.in_flight >= self.window || self.tokens < TOKENS_PER_KEY {
             return None;
         }
         while let Some(hint) = self.queue.pop_front() {
@@ -217,6 +222,11 @@ impl Target {
         while self.retained_hints.first().is_some_and(|first| *first < sequence) {
             self.retained_hints.pop_first();
         }
+    }
+
+    /// Adjusts the window after the target has acknowledged a record of `record_bytes`.
+    pub(super) fn resize_window(&mut self, record_bytes: usize) {
+        self.window = (self.window + 1).min(WINDOW_BYTES / record_bytes.max(1)).clamp(WINDOW_MIN, WINDOW_MAX);
     }
 
     /// Handles the acknowledgment of a hint that must not be deleted yet.
@@ -282,6 +292,7 @@ impl Target {
             self.consecutive_failures = self.consecutive_failures.saturating_add(1);
             self.paused_until = now + backoff;
         }
+        self.window = WINDOW_MIN;
         self.rewind_page();
     }
 

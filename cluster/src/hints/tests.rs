@@ -8,7 +8,7 @@ use std::time::Duration;
 use gyre_storage::{Body, Cell, Hint, HintStats, Hlc, KeyRef, Record, Row, Store, UnixMillis, Version};
 use proptest::prelude::*;
 
-use super::{DeliveredHint, HintedHandoff, REPLAY_RATE_DEFAULT, ReplayConfig, ReplayEffect};
+use super::{DeliveredHint, HintedHandoff, REPLAY_RATE_MIN, ReplayConfig, ReplayEffect};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::ring::{Ring, RingMember};
@@ -266,7 +266,7 @@ fn the_burst_after_an_idle_period_is_limited() {
         }
     });
     let replayed: usize = world.received.values().map(BTreeMap::len).sum();
-    assert!(replayed <= REPLAY_RATE_DEFAULT as usize / 10, "a burst of {replayed} keys");
+    assert!(replayed <= REPLAY_RATE_MIN as usize / 10, "a burst of {replayed} keys");
 }
 
 #[test]

@@ -58,6 +58,20 @@ pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDiges
     }))
 }
 
+/// Like [`task_for`], for the digests of the changes in `range`. Those say nothing about the number of keys, so the
+/// range is split down to single prefixes, and only the keys with a differing change are read.
+pub(super) fn task_for_changes(
+    range: PrefixRange,
+    ours: RangeDigest,
+    theirs: RangeDigest,
+) -> Option<RangeTask> {
+    let subrange_count = u8::try_from(range.end - range.from).unwrap_or(u8::MAX).min(SPLIT_SUBRANGES_MAX);
+    (ours != theirs).then_some(match subrange_count {
+        1 => RangeTask::List(range, 1),
+        _ => RangeTask::Split(Split { range, subrange_count }),
+    })
+}
+
 /// Tasks of one kind that fit in one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Batch {

@@ -6,11 +6,13 @@
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX, ElementId, Hlc, PREFIX_END, Record, SLOTS, Slot, SlotRange,
+    BucketDiff, BucketDigests, ChangeWindow, DIGEST_BUCKETS_MAX, ElementId, Hlc, PREFIX_END, Record, SLOTS,
+    Slot, SlotRange,
 };
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::scope::{Comparison, ComparisonBounds, RepairMode};
 use super::work::{
     ElementsRequest, KEYS_ACCEPTED_MAX, KeyEntry, KeyRecord, KeyRequest, LISTED_RANGES_MAX, LargeKey,
     MARKS_MAX, PageEnd, RECORDS_MAX, RepairWork, SPLIT_SUBRANGES_MAX, SPLITS_MAX, Split, WorkOutput,
@@ -69,6 +71,7 @@ pub enum RepairMessage {
         /// since, it ignores the message.
         #[serde(with = "postcard::fixint::le")]
         process_id: u64,
+        mode: RepairMode,
         /// When the comparison started: the lower of the two nodes' clocks at that moment.
         clock: Hlc,
         /// The slots, as ranges in ascending order.
@@ -78,6 +81,7 @@ pub enum RepairMessage {
     /// Asks the receiver to compare these slots with the sender soon. Only one node of each pair, the
     /// *initiator*, starts sessions, so the other node has to ask for one.
     RequestSession {
+        mode: RepairMode,
         /// The slots, as ranges in ascending order.
         #[serde(serialize_with = "write_slot_ranges", deserialize_with = "read_slot_ranges")]
         slot_ranges: Vec<SlotRange>,
@@ -85,6 +89,7 @@ pub enum RepairMessage {
     /// An operator's repair request: the receiver is to compare these slots soon, with every peer that shares
     /// any of them.
     RepairSlots {
+        mode: RepairMode,
         /// The slots, as ranges in ascending order.
         #[serde(serialize_with = "write_slot_ranges", deserialize_with = "read_slot_ranges")]
         slot_ranges: Vec<SlotRange>,
@@ -112,7 +117,13 @@ type RangeDelta = (u64, u64);
 /// The encoded form of [`RepairWork`]. `R` is a [`KeyRecord`], which is borrowed for encoding.
 #[derive(Serialize, Deserialize)]
 enum WireWork<R> {
-    Digests(List<(RangeDelta, u8), SPLITS_MAX>),
+    Begin(
+        #[serde(serialize_with = "write_slot_ranges", deserialize_with = "read_slot_ranges")] Vec<SlotRange>,
+        bool,
+        Hlc,
+        Hlc,
+    ),
+    Digests(List<(RangeDelta, u8), SPLITS_MAX>, Option<ChangeWindow>),
     Keys(List<RangeDelta, LISTED_RANGES_MAX>),
     BucketDigests(RangeDelta, Hash),
     Elements(RangeDelta, Hash, u16, List<u16, DIGEST_BUCKETS_MAX>, WireElementId),
@@ -128,8 +139,12 @@ impl Serialize for RepairWork {
             (from.wrapping_sub(std::mem::replace(&mut previous_end, end)) % PREFIX_END, end - from)
         };
         let work = match self {
-            RepairWork::Digests(splits) => WireWork::Digests(
+            RepairWork::Begin(Comparison { slot_ranges, discards_digests, start, verified_time }) => {
+                WireWork::Begin(slot_ranges.clone(), *discards_digests, *start, *verified_time)
+            }
+            RepairWork::Digests(splits, window) => WireWork::Digests(
                 splits.iter().map(|split| (delta(split.range), split.subrange_count)).collect(),
+                *window,
             ),
             RepairWork::Keys(ranges) => WireWork::Keys(ranges.iter().copied().map(delta).collect()),
             RepairWork::BucketDigests(key) => {
@@ -164,12 +179,15 @@ impl<'de> Deserialize<'de> for RepairWork {
             codec::check::<_, D::Error>(PrefixRange { from, end: previous_end }, |_| is_valid)
         };
         Ok(match WireWork::deserialize(input)? {
-            WireWork::Digests(List(splits)) => {
+            WireWork::Begin(slot_ranges, discards_digests, start, verified_time) => {
+                RepairWork::Begin(Comparison { slot_ranges, discards_digests, start, verified_time })
+            }
+            WireWork::Digests(List(splits), window) => {
                 let splits = splits.into_iter().map(|(delta, subrange_count)| {
                     let split = Split { range: range(delta)?, subrange_count };
                     codec::check(split, |split| (1..=SPLIT_SUBRANGES_MAX).contains(&split.subrange_count))
                 });
-                RepairWork::Digests(splits.collect::<Result<_, D::Error>>()?)
+                RepairWork::Digests(splits.collect::<Result<_, D::Error>>()?, window)
             }
             WireWork::Keys(List(deltas)) => {
                 RepairWork::Keys(deltas.into_iter().map(range).collect::<Result<_, _>>()?)
@@ -209,6 +227,8 @@ enum WireOutput<R> {
     Records(List<R, RECORDS_MAX>, Option<PageEnd>),
     Merged(List<u16, RECORDS_MAX>),
     Marked,
+    Begun(ComparisonBounds),
+    WindowExpired,
 }
 
 impl Serialize for WorkOutput {
@@ -232,6 +252,8 @@ impl Serialize for WorkOutput {
             WorkOutput::Records { entries, next } => WireOutput::Records(entries.iter().collect(), *next),
             WorkOutput::Merged(indexes) => WireOutput::Merged(List(indexes.clone())),
             WorkOutput::Marked => WireOutput::Marked,
+            WorkOutput::Begun(bounds) => WireOutput::Begun(*bounds),
+            WorkOutput::WindowExpired => WireOutput::WindowExpired,
         };
         compact.serialize(output)
     }
@@ -259,6 +281,8 @@ impl<'de> Deserialize<'de> for WorkOutput {
             WireOutput::Records(List(entries), next) => WorkOutput::Records { entries, next },
             WireOutput::Merged(List(indexes)) => WorkOutput::Merged(indexes),
             WireOutput::Marked => WorkOutput::Marked,
+            WireOutput::Begun(bounds) => WorkOutput::Begun(bounds),
+            WireOutput::WindowExpired => WorkOutput::WindowExpired,
         })
     }
 }

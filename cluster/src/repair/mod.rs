@@ -9,6 +9,10 @@
 //! The elements of a large collection are grouped into *buckets*: the nodes compare a digest of each bucket,
 //! and send only the buckets that differ.
 //!
+//! Sessions are *incremental*: where both nodes still know which rows they have written since the slots were last
+//! compared, the digests cover only those rows ([`scope`]). The Merkle trees of all rows serve the first comparison,
+//! the comparison after a long outage, and the [full](RepairMode::Full) passes.
+//!
 //! Unlike in Dynamo, the digest of a range is the sum of the hashes of its keys, not a hash of the digests of
 //! its subranges. Any range can therefore be compared, whatever the shape and depth of either tree, and the
 //! replicas need not exchange their trees level by level. An attacker could hide a difference between
@@ -46,8 +50,10 @@ mod rate_limiter;
 mod replica;
 mod retransmit;
 mod schedule;
+mod scope;
 mod serve;
 mod session;
+mod slot_group;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -63,6 +69,7 @@ use gyre_storage::{Hlc, Slot, SlotSet};
 
 pub use message::{RepairMessage, RepairRejection};
 pub use replica::ReplicaStore;
+pub use scope::{Comparison, ComparisonBounds, RepairMode};
 pub use session::{RepairError, TransferStats};
 pub use status::{PairState, PairStatus, RepairStatus, RepairTotals};
 pub use verified::VerifiedTimes;
@@ -154,10 +161,16 @@ pub enum RepairEffect {
     /// Delete these records, which this node held as a fallback and has now handed off to their replicas
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). No result is expected.
     DeleteRecords(Vec<KeyRecord>),
-    /// Persist these encoded [`VerifiedTimes`]. All rows that were committed earlier must become durable
-    /// first. Otherwise a crash could lose those rows, while the persisted times still state that this node
-    /// holds them. Pass the result to [`Repair::on_saved`].
-    Save(Vec<u8>),
+    /// Call [`Store::persist_comparisons`](gyre_storage::Store::persist_comparisons), and then persist the verified
+    /// times. All rows that were committed earlier must become durable first. Otherwise a crash could lose those
+    /// rows, while the persisted times still state that this node holds them. Pass the result to
+    /// [`Repair::on_saved`].
+    Save {
+        /// The encoded [`VerifiedTimes`].
+        verified_times: Vec<u8>,
+        /// The store may discard its record of the changes before this time.
+        oldest_needed: Hlc,
+    },
     /// Log that a session has ended.
     SessionEnded {
         peer: NodeId,
@@ -296,6 +309,7 @@ impl Repair {
                 self.pairs.entry(peer).or_insert_with(|| Pair::new(is_initiator(node, peer), peer, now));
             pair.is_peer_up = self.live_peers.contains(&peer);
             pair.requested_slots.intersect_with(&slots);
+            pair.full_slots.intersect_with(&slots);
             pair.shared_slots = slots;
         }
         if !ring.members().is_empty() {
@@ -341,13 +355,15 @@ impl Repair {
 
     /// Schedules anti-entropy for `slots` with every peer that shares any of them. Returns the number of such
     /// peers.
-    pub fn request_repair(&mut self, slots: &SlotSet) -> usize {
+    pub fn request_repair(&mut self, slots: &SlotSet, mode: RepairMode) -> usize {
         let mut peer_count = 0;
         for pair in self.pairs.values_mut() {
             let mut requested_slots = slots.clone();
             requested_slots.intersect_with(&pair.shared_slots);
-            peer_count += usize::from(!requested_slots.is_empty());
-            pair.request_slots(&requested_slots);
+            if !requested_slots.is_empty() {
+                peer_count += 1;
+                pair.request_slots(&requested_slots, mode);
+            }
         }
         peer_count
     }
@@ -358,15 +374,16 @@ impl Repair {
     pub fn request_repair_on_all_replicas(
         &mut self,
         slots: &SlotSet,
+        mode: RepairMode,
         effects: &mut Vec<RepairEffect>,
     ) -> usize {
         let mut replicas: BTreeSet<NodeId> = BTreeSet::new();
         slots.iter().for_each(|slot| replicas.extend(self.ring.replicas(slot)));
         replicas.retain(|&replica| self.is_up(replica));
-        self.request_repair(slots);
+        self.request_repair(slots, mode);
         let replica_count = replicas.len();
         replicas.remove(&self.config.node);
-        let message = RepairMessage::RepairSlots { slot_ranges: slots.ranges() };
+        let message = RepairMessage::RepairSlots { mode, slot_ranges: slots.ranges() };
         replicas.into_iter().for_each(|replica| self.send(replica, &message, effects));
         replica_count
     }
@@ -399,12 +416,11 @@ impl Repair {
             RepairMessage::Rejected { id, reason } => {
                 self.on_response(now, clock, from, id, Err(reason), effects);
             }
-            RepairMessage::Verified { process_id, clock, slot_ranges } => {
+            RepairMessage::Verified { process_id, mode, clock, slot_ranges } => {
                 let Some(pair) = self.pairs.get_mut(&from) else { return Ok(()) };
                 let is_shared = slot_ranges.iter().all(|&run| pair.shared_slots.contains_range(run));
                 if process_id == self.config.process_id && is_shared {
-                    pair.requested_slots.subtract(&SlotSet::from_ranges(&slot_ranges));
-                    pair.last_verified_at = Some(now);
+                    pair.on_verified(now, &SlotSet::from_ranges(&slot_ranges), mode);
                     self.verified_times.record(from, &slot_ranges, clock);
                     self.needs_save = true;
                     if pair.requested_slots.is_empty() {
@@ -415,16 +431,14 @@ impl Repair {
                     }
                 }
             }
-            RepairMessage::RepairSlots { slot_ranges } => {
+            RepairMessage::RepairSlots { mode, slot_ranges } => {
                 if self.ring.contains(from) {
-                    self.request_repair(&SlotSet::from_ranges(&slot_ranges));
+                    self.request_repair(&SlotSet::from_ranges(&slot_ranges), mode);
                 }
             }
-            RepairMessage::RequestSession { slot_ranges } => {
+            RepairMessage::RequestSession { mode, slot_ranges } => {
                 if let Some(pair) = self.pairs.get_mut(&from) {
-                    let mut requested_slots = SlotSet::from_ranges(&slot_ranges);
-                    requested_slots.intersect_with(&pair.shared_slots);
-                    pair.request_slots(&requested_slots);
+                    pair.request_slots(&SlotSet::from_ranges(&slot_ranges), mode);
                 }
             }
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gyre_storage::{Hlc, SlotSet};
 
+use super::scope::RepairMode;
 use super::session::{RepairError, RepairSession, SLOT_GROUP_KEYS_MAX};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
@@ -38,6 +39,11 @@ pub(super) struct Pair {
     pub(super) shared_slots: SlotSet,
     /// Slots to compare as soon as possible, without waiting for the periodic session.
     pub(super) requested_slots: SlotSet,
+    /// Slots whose next comparison must read all rows.
+    pub(super) full_slots: SlotSet,
+    /// Those of `full_slots` whose digests a failed session has already discarded. A retry must not discard them again,
+    /// or slots that take longer to hash than the timeout would never be verified.
+    pub(super) discarded_slots: SlotSet,
     /// When the next periodic session over all shared slots is due.
     pub(super) session_due_at: MonoMicros,
     /// The value of the hybrid logical clock when the previous periodic session was due.
@@ -83,15 +89,34 @@ impl Pair {
 
     /// Schedules `slots` to be compared as soon as possible. Slots that are still queued in the running
     /// session are left out, because that session will compare them anyway.
-    pub(super) fn request_slots(&mut self, slots: &SlotSet) {
-        let previous_count = self.requested_slots.len();
+    pub(super) fn request_slots(&mut self, slots: &SlotSet, mode: RepairMode) {
+        let previous_counts = (self.requested_slots.len(), self.full_slots.len());
         let mut slots = slots.clone();
-        if let Some(session) = &self.session {
+        slots.intersect_with(&self.shared_slots);
+        if mode == RepairMode::Full {
+            self.full_slots.union_with(&slots);
+        }
+        if let Some(session) = &mut self.session {
+            session.skips_recent_rows = false;
             slots.subtract(session.unstarted_slots());
         }
         self.requested_slots.union_with(&slots);
-        if self.requested_slots.len() > previous_count {
+        if (self.requested_slots.len(), self.full_slots.len()) != previous_counts {
             self.session_requested_at = None;
+        }
+    }
+
+    /// Records that the initiator has compared `slots` in `mode`.
+    pub(super) fn on_verified(&mut self, now: MonoMicros, slots: &SlotSet, mode: RepairMode) {
+        self.last_verified_at = Some(now);
+        if mode == RepairMode::Full {
+            self.full_slots.subtract(slots);
+            self.discarded_slots.subtract(slots);
+        }
+        if !self.is_initiator {
+            let mut satisfied_slots = slots.clone();
+            satisfied_slots.subtract(&self.full_slots);
+            self.requested_slots.subtract(&satisfied_slots);
         }
     }
 

@@ -12,6 +12,7 @@ use gyre_storage::{Hlc, Slot, SlotSet};
 use super::block_order::SlotComparisonOrder;
 use super::message::{RepairMessage, RepairRejection};
 use super::pair::{OutstandingStep, Pair};
+use super::scope::{RepairMode, slots_due_for_full_pass};
 use super::session::{NextAction, RepairError, RepairSession, SLOT_GROUP_KEYS_MAX, SLOT_GROUP_KEYS_MIN};
 use super::work::{RepairWork, WorkOutput};
 use super::{MARKS_READ_INTERVAL, Repair, RepairEffect, Requester, SAVE_INTERVAL, WorkId};
@@ -88,7 +89,7 @@ impl Repair {
                 return;
             }
             let Some(pair) = self.pairs.get_mut(&peer) else { continue };
-            let mut slots = std::mem::take(&mut pair.requested_slots);
+            let (mut slots, mut skips_recent_rows) = (std::mem::take(&mut pair.requested_slots), false);
             if !interval.is_zero() && now >= pair.session_due_at {
                 pair.session_due_at = now + interval;
                 // Skip the slots that were verified within the last half interval, either before a restart or
@@ -99,9 +100,15 @@ impl Repair {
                 // If the hybrid logical clock is ahead of real time, its physical component stands still
                 // until real time catches up. Slots that were verified long ago then appear to have been
                 // verified recently, so no slot may be skipped.
-                let is_clock_advancing = std::mem::replace(&mut pair.last_due_hlc, clock) <= recent_cutoff;
+                let previous_due_hlc = std::mem::replace(&mut pair.last_due_hlc, clock);
+                let is_clock_advancing = previous_due_hlc <= recent_cutoff;
+                skips_recent_rows = is_clock_advancing && slots.is_empty() && previous_due_hlc != Hlc::ZERO;
                 if is_clock_advancing {
                     due_slots.subtract(&self.verified_times.slots_verified_since(peer, recent_cutoff));
+                }
+                if previous_due_hlc != Hlc::ZERO {
+                    pair.full_slots.union_with(&slots_due_for_full_pass(previous_due_hlc, clock));
+                    pair.full_slots.intersect_with(&pair.shared_slots);
                 }
                 slots.union_with(&due_slots);
             }
@@ -111,8 +118,8 @@ impl Repair {
                 // so different pairs would compare their ranges in a similar order. `fork` avoids that,
                 // because it derives a new generator with a well-mixed seed.
                 let rng = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
-                pair.session =
-                    Some(RepairSession::new(slots, block_order, rng, pair.slot_group_keys_target, now));
+                let session = RepairSession::new(slots, block_order, rng, pair.slot_group_keys_target, now);
+                pair.session.insert(session).skips_recent_rows = skips_recent_rows;
                 running_sessions += 1;
             }
         }
@@ -129,8 +136,16 @@ impl Repair {
         let mut messages = Vec::new();
         for (&peer, pair) in self.pairs.iter_mut().filter(|(_, pair)| is_due(pair)) {
             pair.session_requested_at = Some(now);
-            messages
-                .push((peer, RepairMessage::RequestSession { slot_ranges: pair.requested_slots.ranges() }));
+            let mut incremental_slots = pair.requested_slots.clone();
+            incremental_slots.subtract(&pair.full_slots);
+            for (mode, slots) in
+                [(RepairMode::Full, &pair.full_slots), (RepairMode::Incremental, &incremental_slots)]
+            {
+                if !slots.is_empty() {
+                    messages
+                        .push((peer, RepairMessage::RequestSession { mode, slot_ranges: slots.ranges() }));
+                }
+            }
         }
         for (peer, message) in messages {
             self.send(peer, &message, effects);
@@ -147,21 +162,28 @@ impl Repair {
         loop {
             let Some(pair) = self.pairs.get_mut(&peer) else { return };
             let Some(session) = &mut pair.session else { return };
-            match session.next(now, clock, &mut self.rate_limiter) {
+            let oldest_verified_time = |slots: &SlotSet| self.verified_times.oldest_time(peer, slots);
+            match session.next(
+                (now, clock),
+                &mut self.rate_limiter,
+                (&pair.full_slots, &pair.discarded_slots),
+                oldest_verified_time,
+            ) {
                 NextAction::Wait => return,
                 NextAction::Throttled => return self.is_throttled = true,
                 NextAction::Run { local, remote } => {
                     return self.start_step(now, peer, local, remote, effects);
                 }
-                NextAction::Verified { slot_ranges, verified_time, peer_process_id } => {
+                NextAction::Verified { slot_ranges, mode, verified_time, peer_process_id } => {
                     pair.consecutive_failures = 0;
-                    pair.last_verified_at = Some(now);
+                    pair.on_verified(now, &SlotSet::from_ranges(&slot_ranges), mode);
                     self.verified_times.record(peer, &slot_ranges, verified_time);
                     self.needs_save = true;
                     self.send(
                         peer,
                         &RepairMessage::Verified {
                             process_id: peer_process_id,
+                            mode,
                             clock: verified_time,
                             slot_ranges,
                         },
@@ -272,6 +294,7 @@ impl Repair {
         let Some(session) = pair.session.take() else { return };
         pair.outstanding_step = None;
         let stats = session.stats;
+        session.discarded_slots().inspect(|slots| pair.discarded_slots.union_with(slots));
         let mut unfinished_slots = session.into_unfinished();
         unfinished_slots.intersect_with(&pair.shared_slots);
         pair.requested_slots.union_with(&unfinished_slots);
@@ -346,7 +369,7 @@ impl Repair {
         }
         for (peer, slots) in requested_slots_by_peer {
             if let Some(pair) = self.pairs.get_mut(&peer) {
-                pair.request_slots(&slots);
+                pair.request_slots(&slots, RepairMode::Incremental);
             }
         }
         if !repaired_marks.is_empty() {
@@ -371,7 +394,13 @@ impl Repair {
         }
         self.needs_save = false;
         self.next_save_at = now + SAVE_INTERVAL;
-        effects.push(RepairEffect::Save(self.verified_times.encode()));
+        // Keep the changes since the previous save, because a peer may crash before it has saved the new times.
+        let oldest_times = self
+            .pairs
+            .iter()
+            .map(|(&peer, pair)| self.durable_verified_times.oldest_time(peer, &pair.shared_slots));
+        let oldest_needed = oldest_times.min().unwrap_or_default();
+        effects.push(RepairEffect::Save { verified_times: self.verified_times.encode(), oldest_needed });
         self.verified_times_being_saved = Some(self.verified_times.clone());
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use gyre_storage::Hlc;
+use gyre_storage::{Hlc, SlotSet};
 
 use super::message::{RepairMessage, RepairRejection};
 use super::work::{RepairWork, WorkOutput, count_rows};
@@ -85,7 +85,8 @@ impl Repair {
             RepairWork::Merge(_) | RepairWork::Mark(_) => {
                 self.ring.contains(from) && work.is_within_slots(|run| self.own_slots.contains_range(run))
             }
-            RepairWork::Digests(_)
+            RepairWork::Begin(_)
+            | RepairWork::Digests(..)
             | RepairWork::Keys(_)
             | RepairWork::BucketDigests(_)
             | RepairWork::Elements(_)
@@ -106,10 +107,16 @@ impl Repair {
         while self.serve_queue.running_steps.len() < RUNNING_STEPS_MAX
             && !self.serve_queue.queued_steps.is_empty()
             && self.rate_limiter.has_tokens(now)
-            && let Some((peer, id, work)) = self.serve_queue.queued_steps.pop_front()
+            && let Some((peer, id, mut work)) = self.serve_queue.queued_steps.pop_front()
         {
             self.rate_limiter.charge_records(work.record_count());
-            if let RepairWork::Digests(splits) = &work {
+            if let RepairWork::Begin(comparison) = &mut work {
+                let oldest =
+                    self.verified_times.oldest_time(peer, &SlotSet::from_ranges(&comparison.slot_ranges));
+                comparison.start = comparison.start.min(clock);
+                comparison.verified_time = comparison.verified_time.min(oldest);
+            }
+            if let RepairWork::Digests(splits, _) = &work {
                 self.rate_limiter
                     .charge_subranges(splits.iter().map(|split| usize::from(split.subrange_count)).sum());
             }

@@ -2,8 +2,8 @@
 //! differ. The node that runs the session is the *initiator*. It proceeds in *steps*: operations of limited
 //! size on its own store, on the peer's store, or on both.
 //!
-//! The slots are processed in groups. Both sides compute the Merkle digests of the ranges
-//! of ring positions that a group covers. Ranges that differ are split and compared again, depth first,
+//! The slots are processed in groups. Both sides agree on a [scope](super::scope), and compute the digests of the
+//! ranges of ring positions that a group covers. Ranges that differ are split and compared again, depth first,
 //! until they hold only a few keys. Both sides then *list* those keys, that is, report the hash, digest and
 //! newest version of each. The output of one step is limited in size, and is called a *page*. If a key
 //! differs, the side with the newer version sends its record. If the receiver has rows of that key that the
@@ -18,14 +18,16 @@
 //! every row that either held when the group started. Its slots then count as *verified* as of that start
 //! time, even if a later group fails.
 
-use gyre_storage::tree::{PrefixRange, RangeDigest};
-use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRange, SlotSet};
+use gyre_storage::tree::PrefixRange;
+use gyre_storage::{ChangeWindow, ElementId, Hlc, Slot, SlotRange, SlotSet};
 
 use super::block_order::{SLOTS_PER_BLOCK_USIZE, SlotComparisonOrder};
-use super::compare::{Batch, RangeTask, batches, difference, split_at_page_end, task_for};
+use super::compare::{Batch, split_at_page_end};
 use super::message::RepairRejection;
 use super::rate_limiter::RateLimiter;
-use super::transfer::{TransferQueue, remaining_requests};
+use super::scope::{Comparison, IN_FLIGHT_MS, RepairMode};
+use super::slot_group::SlotGroup;
+use super::transfer::remaining_requests;
 use super::work::{
     ElementsRequest, KeyEntry, KeyRecord, KeyRequest, LISTED_KEYS_MAX, LargeKey, RepairWork, Split,
     WorkOutput, count_keys, count_rows,
@@ -94,6 +96,7 @@ pub(super) enum NextAction {
     /// These slots are in sync as of `verified_time`. Notify the peer.
     Verified {
         slot_ranges: Vec<SlotRange>,
+        mode: RepairMode,
         /// The start time of the group. Neither side read any rows of these slots before this time.
         verified_time: Hlc,
         /// The ID of the peer's process.
@@ -110,11 +113,8 @@ pub(super) enum NextAction {
 #[derive(Debug)]
 enum PendingStep {
     Idle,
-    Digests {
-        splits: Vec<Split>,
-        ours: Option<Vec<RangeDigest>>,
-        theirs: Option<Vec<RangeDigest>>,
-    },
+    /// Both sides run the same step. The second field holds the output of the side that has finished first.
+    Both(SharedStep, Option<WorkOutput>),
     /// The initiator lists its own keys of `ranges`. The resulting page may cover only some of these ranges.
     ListLocal {
         ranges: Vec<PrefixRange>,
@@ -129,11 +129,6 @@ enum PendingStep {
     ListAgain {
         ranges: Vec<PrefixRange>,
         theirs: Vec<Vec<KeyEntry>>,
-    },
-    /// Both sides compute a digest of each *bucket* (group of elements) of a large collection.
-    BucketDigests {
-        key: LargeKey,
-        other_side_digests: Option<BucketDigests>,
     },
     /// One side reads a page of the elements of a large collection, which are then sent to the other side.
     Elements(ElementsRequest),
@@ -155,25 +150,16 @@ enum PendingStep {
     },
 }
 
-/// Slots that are compared together.
+/// A step that both sides run.
 #[derive(Debug)]
-struct SlotGroup {
-    slots: SlotSet,
-    /// The time on each side's hybrid logical clock just before that side first read rows of this group.
-    local_clock: Hlc,
-    peer_clock: Option<Hlc>,
-    /// A stack of the ranges that have yet to be split or listed, grouped into batches that each fit in one
-    /// step.
-    pending_batches: Vec<Batch>,
-    pulls: TransferQueue,
-    pushes: TransferQueue,
-    /// A stack of large collections that differ.
-    large_keys: Vec<LargeKey>,
-    /// The pending transfers of elements of the large collection that is being repaired. The flag is `true`
-    /// for a pull and `false` for a push.
-    element_transfers: Vec<(ElementsRequest, bool)>,
-    /// The approximate number of keys in the group, from which the size of the next group is computed.
-    key_count: u64,
+enum SharedStep {
+    /// The changes from `until` on are left to the next session.
+    Begin {
+        until: Hlc,
+    },
+    Digests(Vec<Split>),
+    /// A digest of each *bucket* (group of elements) of a large collection.
+    BucketDigests(LargeKey),
 }
 
 /// An anti-entropy session in progress.
@@ -181,6 +167,8 @@ struct SlotGroup {
 pub(super) struct RepairSession {
     /// Slots not yet assigned to a group.
     unstarted_slots: SlotSet,
+    /// Whether the rows that may still be in flight are left to the next session.
+    pub(super) skips_recent_rows: bool,
     block_order: SlotComparisonOrder,
     rng: fastrand::Rng,
     total_slots: usize,
@@ -209,6 +197,7 @@ impl RepairSession {
         RepairSession {
             total_slots: slots.len(),
             unstarted_slots: slots,
+            skips_recent_rows: false,
             block_order,
             rng,
             group: None,
@@ -239,6 +228,15 @@ impl RepairSession {
         &self.unstarted_slots
     }
 
+    /// The slots of the current group, if both sides have discarded their digests.
+    pub(super) fn discarded_slots(&self) -> Option<&SlotSet> {
+        let has_begun = !matches!(self.step, PendingStep::Both(SharedStep::Begin { .. }, _));
+        self.group
+            .as_ref()
+            .filter(|group| has_begun && group.mode == RepairMode::Full)
+            .map(|group| &group.slots)
+    }
+
     /// The slots that the session has not completed.
     pub(super) fn into_unfinished(self) -> SlotSet {
         let mut unfinished_slots = self.unstarted_slots;
@@ -249,18 +247,24 @@ impl RepairSession {
     }
 
     /// Returns the next action, or `Wait` if a step is outstanding. `clock` is this node's hybrid logical
-    /// clock.
-    pub(super) fn next(&mut self, now: MonoMicros, clock: Hlc, rate_limiter: &mut RateLimiter) -> NextAction {
+    /// clock. `full_slots` are the slots that need [`RepairMode::Full`], and `discarded_slots` those of them whose digests
+    /// have already been discarded.
+    pub(super) fn next(
+        &mut self,
+        (now, clock): (MonoMicros, Hlc),
+        rate_limiter: &mut RateLimiter,
+        (full_slots, discarded_slots): (&SlotSet, &SlotSet),
+        oldest_verified_time: impl FnOnce(&SlotSet) -> Hlc,
+    ) -> NextAction {
         if !matches!(self.step, PendingStep::Idle) {
             return NextAction::Wait;
         }
         if !rate_limiter.has_tokens(now) {
             return NextAction::Throttled;
         }
-        if self.group.is_none() {
-            self.group = self.next_slot_group(clock);
-        }
-        let Some(group) = &mut self.group else { return NextAction::Done };
+        let Some(group) = &mut self.group else {
+            return self.begin_slot_group(clock, (full_slots, discarded_slots), oldest_verified_time);
+        };
         if let Some((requests, is_second_round)) = group.pulls.take() {
             rate_limiter.charge_records(count_keys(&requests));
             let remote = Some(RepairWork::Fetch(requests.clone()));
@@ -281,50 +285,62 @@ impl RepairSession {
             return NextAction::Run { local, remote };
         }
         if let Some(key) = group.large_keys.pop() {
-            self.step = PendingStep::BucketDigests { key, other_side_digests: None };
-            return NextAction::Run {
-                local: Some(RepairWork::BucketDigests(key)),
-                remote: Some(RepairWork::BucketDigests(key)),
-            };
+            return self.run_on_both(SharedStep::BucketDigests(key), RepairWork::BucketDigests(key));
         }
+        let window = group.window;
         match group.pending_batches.pop() {
-            Some(Batch::Split(splits)) => self.compare_digests(splits, rate_limiter),
+            Some(Batch::Split(splits)) => self.compare_digests(splits, window, rate_limiter),
             Some(Batch::List(ranges, keys)) => self.list_keys(ranges, keys, rate_limiter),
             None => self.finish_slot_group(),
         }
     }
 
-    /// Starts the next group; `None` if all slots are done.
-    fn next_slot_group(&mut self, local_clock: Hlc) -> Option<SlotGroup> {
-        let slots = self.block_order.take_next_slots(&mut self.unstarted_slots, self.next_slot_group_len);
+    /// Starts the next group, unless all slots are done.
+    fn begin_slot_group(
+        &mut self,
+        clock: Hlc,
+        (full_slots, discarded_slots): (&SlotSet, &SlotSet),
+        oldest_verified_time: impl FnOnce(&SlotSet) -> Hlc,
+    ) -> NextAction {
+        let mut slots = self.block_order.take_next_slots(&mut self.unstarted_slots, self.next_slot_group_len);
         if slots.is_empty() {
-            return None;
+            return NextAction::Done;
         }
-        let whole_range_task =
-            |slots: SlotRange| RangeTask::Split(Split { range: slots.prefixes(), subrange_count: 1 });
-        let pending_batches = batches(slots.ranges().into_iter().map(whole_range_task));
-        let (pulls, pushes) = (TransferQueue::default(), TransferQueue::default());
-        let (large_keys, element_transfers) = (Vec::new(), Vec::new());
-        Some(SlotGroup {
-            slots,
-            local_clock,
-            peer_clock: None,
-            pending_batches,
-            pulls,
-            pushes,
-            large_keys,
-            element_transfers,
-            key_count: 0,
-        })
+        let is_full = slots.iter().any(|slot| full_slots.contains(slot));
+        if is_full {
+            self.unstarted_slots.union_with(&slots);
+            slots.intersect_with(full_slots);
+            self.unstarted_slots.subtract(&slots);
+        }
+        let mode = if is_full { RepairMode::Full } else { RepairMode::Incremental };
+        let recent =
+            self.skips_recent_rows.then(|| Hlc::from_millis(clock.millis().saturating_sub(IN_FLIGHT_MS)));
+        let (start, until) = (recent.unwrap_or(clock), recent.unwrap_or(Hlc(u64::MAX)));
+        let comparison = Comparison {
+            slot_ranges: slots.ranges(),
+            discards_digests: is_full && !slots.iter().all(|slot| discarded_slots.contains(slot)),
+            start,
+            verified_time: if is_full { Hlc::ZERO } else { oldest_verified_time(&slots) },
+        };
+        self.group = Some(SlotGroup { slots, mode, start, ..SlotGroup::default() });
+        self.run_on_both(SharedStep::Begin { until }, RepairWork::Begin(comparison))
     }
 
-    fn compare_digests(&mut self, splits: Vec<Split>, rate_limiter: &mut RateLimiter) -> NextAction {
+    fn run_on_both(&mut self, step: SharedStep, work: RepairWork) -> NextAction {
+        self.step = PendingStep::Both(step, None);
+        NextAction::Run { local: Some(work.clone()), remote: Some(work) }
+    }
+
+    fn compare_digests(
+        &mut self,
+        splits: Vec<Split>,
+        window: Option<ChangeWindow>,
+        rate_limiter: &mut RateLimiter,
+    ) -> NextAction {
         let subrange_count = splits.iter().map(|split| usize::from(split.subrange_count)).sum();
         rate_limiter.charge_subranges(subrange_count);
         self.stats.ranges_compared += subrange_count as u64;
-        let work = RepairWork::Digests(splits.clone());
-        self.step = PendingStep::Digests { splits, ours: None, theirs: None };
-        NextAction::Run { local: Some(work.clone()), remote: Some(work) }
+        self.run_on_both(SharedStep::Digests(splits.clone()), RepairWork::Digests(splits, window))
     }
 
     fn list_keys(
@@ -347,8 +363,8 @@ impl RepairSession {
         let slots =
             usize::try_from(self.slot_group_keys_target / keys_per_slot).unwrap_or(SLOTS_PER_BLOCK_USIZE);
         self.next_slot_group_len = slots.clamp(1, SLOTS_PER_BLOCK_USIZE);
-        let verified_time = group.peer_clock.unwrap_or_default().min(group.local_clock);
-        NextAction::Verified { slot_ranges: group.slots.ranges(), verified_time, peer_process_id }
+        let (slot_ranges, mode) = (group.slots.ranges(), group.mode);
+        NextAction::Verified { slot_ranges, mode, verified_time: group.start, peer_process_id }
     }
 
     /// Handles a reply from the peer. `peer_clock` is the time on the peer's clock before the peer read its
@@ -363,33 +379,24 @@ impl RepairSession {
             return Err(RepairError::PeerLost);
         }
         if let Some(group) = &mut self.group {
-            group.peer_clock.get_or_insert(peer_clock);
+            group.start = group.start.min(peer_clock);
         }
         match (std::mem::replace(&mut self.step, PendingStep::Idle), output) {
-            (PendingStep::Digests { splits, ours, .. }, WorkOutput::Digests(theirs)) => {
-                self.on_digests(splits, ours, Some(theirs))
-            }
+            (PendingStep::Both(step, ours), theirs) => self.on_shared_step_output(step, ours, Some(theirs)),
             (PendingStep::ListRemote { ranges, ours }, WorkOutput::Keys { lists, next }) => {
                 self.stats.keys_listed += lists.iter().map(Vec::len).sum::<usize>() as u64;
                 let (covered, remaining_ranges) = split_at_page_end(&ranges, next);
-                self.requeue_ranges(remaining_ranges);
+                self.group().requeue_ranges(remaining_ranges);
                 if lists.len() < covered.len() {
                     return Err(RepairError::UnexpectedResponse);
                 }
                 if next.is_none() {
-                    self.queue_difference(&ranges, &ours, &lists);
+                    self.group().queue_difference(&ranges, &ours, &lists);
                     return Ok(None);
                 }
                 let local = Some(RepairWork::Keys(covered.clone()));
                 self.step = PendingStep::ListAgain { ranges: covered, theirs: lists };
                 Ok(Some(NextAction::Run { local, remote: None }))
-            }
-            (
-                PendingStep::BucketDigests { key, other_side_digests },
-                WorkOutput::BucketDigests(bucket_digests),
-            ) => {
-                self.on_bucket_digests(key, other_side_digests, bucket_digests, false);
-                Ok(None)
             }
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
                 self.requeue_elements(request, next, true)?;
@@ -417,12 +424,10 @@ impl RepairSession {
     /// Handles a result from the local store.
     pub(super) fn on_local_output(&mut self, output: WorkOutput) -> Result<Option<NextAction>, RepairError> {
         match (std::mem::replace(&mut self.step, PendingStep::Idle), output) {
-            (PendingStep::Digests { splits, theirs, .. }, WorkOutput::Digests(ours)) => {
-                self.on_digests(splits, Some(ours), theirs)
-            }
+            (PendingStep::Both(step, theirs), ours) => self.on_shared_step_output(step, Some(ours), theirs),
             (PendingStep::ListLocal { ranges }, WorkOutput::Keys { lists, next }) => {
                 let (covered, remaining_ranges) = split_at_page_end(&ranges, next);
-                self.requeue_ranges(remaining_ranges);
+                self.group().requeue_ranges(remaining_ranges);
                 let remote = Some(RepairWork::Keys(covered.clone()));
                 self.step = PendingStep::ListRemote { ranges: covered, ours: lists };
                 Ok(Some(NextAction::Run { local: None, remote }))
@@ -432,18 +437,11 @@ impl RepairSession {
                     // Concurrent writes have added keys, and the local key lists no longer fit in one page.
                     // Retry with smaller ranges.
                     let (covered, remaining_ranges) = split_at_page_end(&ranges, Some(next));
-                    self.requeue_ranges(remaining_ranges);
-                    self.requeue_ranges(covered);
+                    self.group().requeue_ranges(remaining_ranges);
+                    self.group().requeue_ranges(covered);
                 } else {
-                    self.queue_difference(&ranges, &lists, &theirs);
+                    self.group().queue_difference(&ranges, &lists, &theirs);
                 }
-                Ok(None)
-            }
-            (
-                PendingStep::BucketDigests { key, other_side_digests },
-                WorkOutput::BucketDigests(bucket_digests),
-            ) => {
-                self.on_bucket_digests(key, other_side_digests, bucket_digests, true);
                 Ok(None)
             }
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
@@ -494,29 +492,6 @@ impl RepairSession {
         Some(NextAction::Run { local: None, remote: Some(RepairWork::Merge(entries)) })
     }
 
-    /// Handles one side's digests of the buckets (groups of elements) of the large collection `key`.
-    /// `other_side_digests` holds the other side's digests, if they have already arrived.
-    fn on_bucket_digests(
-        &mut self,
-        key: LargeKey,
-        other_side_digests: Option<BucketDigests>,
-        bucket_digests: BucketDigests,
-        is_local: bool,
-    ) {
-        let (Some(other_side_digests), Some(group)) = (other_side_digests, &mut self.group) else {
-            return self.step = PendingStep::BucketDigests { key, other_side_digests: Some(bucket_digests) };
-        };
-        // The side with fewer elements, and hence fewer buckets, sends first. If it sent second, it would
-        // send back all the elements that it had just received.
-        let is_local_smaller = (bucket_digests.0.len() < other_side_digests.0.len()) == is_local;
-        let request = ElementsRequest {
-            key,
-            differing_buckets: other_side_digests.diff(&bucket_digests),
-            from: ElementId::FIRST,
-        };
-        group.element_transfers = vec![(request.clone(), is_local_smaller), (request, !is_local_smaller)];
-    }
-
     /// If some of the requested elements did not fit in the last page, queues a transfer of those elements,
     /// which runs next.
     fn requeue_elements(
@@ -535,48 +510,45 @@ impl RepairSession {
         Ok(())
     }
 
-    fn on_digests(
+    /// Continues once both sides have finished `step`.
+    fn on_shared_step_output(
         &mut self,
-        splits: Vec<Split>,
-        ours: Option<Vec<RangeDigest>>,
-        theirs: Option<Vec<RangeDigest>>,
+        step: SharedStep,
+        ours: Option<WorkOutput>,
+        theirs: Option<WorkOutput>,
     ) -> Result<Option<NextAction>, RepairError> {
-        let (Some(ours), Some(theirs)) = (&ours, &theirs) else {
-            self.step = PendingStep::Digests { splits, ours, theirs };
-            return Ok(None);
-        };
-        let subranges: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
-        if ours.len() != subranges.len() || theirs.len() != subranges.len() {
-            return Err(RepairError::UnexpectedResponse);
+        let group = self.group.as_mut().expect("a step belongs to a group");
+        match (step, ours, theirs) {
+            (step, first, None) | (step, None, first) => self.step = PendingStep::Both(step, first),
+            (SharedStep::Begin { until }, Some(WorkOutput::Begun(ours)), Some(WorkOutput::Begun(theirs))) => {
+                group.begin(ours, theirs, until);
+            }
+            (
+                SharedStep::Digests(splits),
+                Some(WorkOutput::Digests(ours)),
+                Some(WorkOutput::Digests(theirs)),
+            ) => {
+                if !group.queue_differing_ranges(&splits, (&ours, &theirs), &mut self.rng) {
+                    return Err(RepairError::UnexpectedResponse);
+                }
+            }
+            (SharedStep::Digests(_), Some(WorkOutput::WindowExpired), _)
+            | (SharedStep::Digests(_), _, Some(WorkOutput::WindowExpired))
+                if group.window.is_some() =>
+            {
+                group.compare(None);
+            }
+            (
+                SharedStep::BucketDigests(key),
+                Some(WorkOutput::BucketDigests(ours)),
+                Some(WorkOutput::BucketDigests(theirs)),
+            ) => group.queue_differing_buckets(key, &ours, &theirs),
+            _ => return Err(RepairError::UnexpectedResponse),
         }
-        let Some(group) = &mut self.group else { return Ok(None) };
-        let is_unsplit = |split: &Split| split.subrange_count == 1;
-        if splits.iter().all(is_unsplit) {
-            let keys = ours.iter().zip(theirs).map(|(ours, theirs)| ours.keys.max(theirs.keys));
-            group.key_count = keys.fold(group.key_count, u64::saturating_add);
-        }
-        let tasks = subranges.into_iter().zip(ours).zip(theirs);
-        let tasks = tasks.filter_map(|((range, &ours), &theirs)| task_for(range, ours, theirs));
-        let mut batches = batches(tasks);
-        self.rng.shuffle(&mut batches);
-        group.pending_batches.extend(batches);
         Ok(None)
     }
 
-    fn queue_difference(&mut self, ranges: &[PrefixRange], ours: &[Vec<KeyEntry>], theirs: &[Vec<KeyEntry>]) {
-        let difference = difference(ranges, ours, theirs);
-        if let Some(group) = &mut self.group {
-            group.pulls.add(difference.to_pull);
-            group.pushes.add(difference.to_push);
-            group.large_keys.extend(difference.large_keys);
-        }
-    }
-
-    /// Queues the ranges that did not fit in the last page of key lists, so that they are listed next.
-    fn requeue_ranges(&mut self, ranges: Vec<PrefixRange>) {
-        if let Some(group) = &mut self.group {
-            let tasks = ranges.into_iter().map(|range| RangeTask::List(range, LISTED_KEYS_MAX as u64));
-            group.pending_batches.extend(batches(tasks).into_iter().rev());
-        }
+    fn group(&mut self) -> &mut SlotGroup {
+        self.group.as_mut().expect("a step belongs to a group")
     }
 }

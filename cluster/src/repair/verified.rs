@@ -65,6 +65,11 @@ impl VerifiedTimes {
         ranges.iter().filter_map(|&(range, time)| Some((time, first_requested_slot(range)?))).min()
     }
 
+    /// The time of [`VerifiedTimes::oldest`]; zero if `slots` is empty.
+    pub fn oldest_time(&self, peer: NodeId, slots: &SlotSet) -> Hlc {
+        self.oldest(peer, slots).map_or(Hlc::ZERO, |(time, _)| time)
+    }
+
     /// Keeps the verified time for a slot and a peer only if both `node` and that peer are still replicas of
     /// the slot. If they later share the slot again, they must compare it anew.
     pub fn retain_shared_slots(&mut self, ring: &Ring, node: NodeId) {

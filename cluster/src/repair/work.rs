@@ -8,12 +8,13 @@
 
 use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, ElementId, ElementsPage, Hlc, KeyRef, Record, Row, SLOTS, Slot, SlotRange,
-    StorageError, Store, Version,
+    BucketDiff, BucketDigests, ChangeWindow, ElementId, ElementsPage, Hlc, KeyRef, Record, Row, SLOTS, Slot,
+    SlotRange, SlotSet, StorageError, Store, Version,
 };
 use serde::{Deserialize, Serialize};
 
 use super::replica::ReplicaStore;
+use super::scope::{Comparison, ComparisonBounds};
 
 /// Maximum number of ranges that one step splits into subranges (see [`Split`]).
 pub(super) const SPLITS_MAX: usize = 128;
@@ -161,8 +162,11 @@ impl KeyRecord {
 /// One step of an anti-entropy session, on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepairWork {
-    /// Compute the Merkle digests of the subranges of these ranges.
-    Digests(Vec<Split>),
+    /// Begin the comparison of some slots.
+    Begin(Comparison),
+    /// Compute the digests of the subranges of these ranges: of the changes in the window, if there is one, and
+    /// otherwise from the Merkle trees.
+    Digests(Vec<Split>, Option<ChangeWindow>),
     /// List the keys of these ranges, up to a limit.
     Keys(Vec<PrefixRange>),
     /// Compute the bucket digests of a large collection.
@@ -182,8 +186,11 @@ pub enum RepairWork {
 /// The result of a [`RepairWork`] step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WorkOutput {
+    Begun(ComparisonBounds),
     /// The digest of each subrange, in order.
     Digests(Vec<RangeDigest>),
+    /// The digests are not available, because the store has discarded some of the changes in the window.
+    WindowExpired,
     /// A page of key lists.
     Keys {
         /// One list per range, each sorted by hash.
@@ -217,9 +224,14 @@ impl RepairWork {
     /// Runs the step. May block on disk I/O.
     pub fn run(&self, store: &impl ReplicaStore) -> Result<WorkOutput, StorageError> {
         match self {
-            RepairWork::Digests(splits) => {
+            RepairWork::Begin(comparison) => begin(store, comparison).map(WorkOutput::Begun),
+            RepairWork::Digests(splits, window) => {
                 let subranges: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
-                store.digests(&subranges).map(WorkOutput::Digests)
+                let digests = match window {
+                    Some(window) => store.change_digests(*window, &subranges)?,
+                    None => Some(store.digests(&subranges)?),
+                };
+                Ok(digests.map_or(WorkOutput::WindowExpired, WorkOutput::Digests))
             }
             RepairWork::Keys(ranges) => list_keys(store.inner(), ranges),
             RepairWork::BucketDigests(key) => {
@@ -236,7 +248,8 @@ impl RepairWork {
     pub(super) fn is_within_slots(&self, is_allowed: impl Fn(SlotRange) -> bool) -> bool {
         let is_range_allowed = |range: PrefixRange| SlotRange::overlapping(range).is_some_and(&is_allowed);
         match self {
-            RepairWork::Digests(splits) => splits.iter().all(|split| is_range_allowed(split.range)),
+            RepairWork::Begin(comparison) => comparison.slot_ranges.iter().all(|&range| is_allowed(range)),
+            RepairWork::Digests(splits, _) => splits.iter().all(|split| is_range_allowed(split.range)),
             RepairWork::Keys(ranges) => ranges.iter().all(|&range| is_range_allowed(range)),
             RepairWork::BucketDigests(key) | RepairWork::Elements(ElementsRequest { key, .. }) => {
                 is_range_allowed(key.range)
@@ -273,6 +286,18 @@ pub(super) fn count_rows(entries: &[KeyRecord]) -> u64 {
 
 fn single_slot(slot: Slot) -> SlotRange {
     SlotRange { first: slot, last: slot }
+}
+
+fn begin(store: &impl ReplicaStore, comparison: &Comparison) -> Result<ComparisonBounds, StorageError> {
+    let slots = SlotSet::from_ranges(&comparison.slot_ranges);
+    if comparison.discards_digests {
+        store.inner().discard_digests(&slots)?;
+    }
+    Ok(ComparisonBounds {
+        verified_time: comparison.verified_time,
+        changes_since: store.inner().begin_comparison(&slots, comparison.start),
+        key_count: store.inner().hashed_key_count(&slots),
+    })
 }
 
 fn list_keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, StorageError> {

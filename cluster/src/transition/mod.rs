@@ -43,7 +43,9 @@ use crate::topology::{Layout, Plan, Topology};
 pub use next::BlockedReason;
 
 /// Default limit on the number of records per second that a node sends and receives while streaming.
-pub const STREAMING_RATE_DEFAULT: u32 = 20_000;
+pub const STREAMING_RATE_DEFAULT: u32 = 1_000_000;
+/// The streaming rate while clients are slow.
+pub const STREAMING_RATE_MIN: u32 = 20_000;
 /// Default time for which an owner may be down before it is removed from the ring.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
 /// How long the desired layout (the layout that the ring should have, given the members and the operators'

@@ -36,7 +36,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Run SLOWLOG, LATENCY, CLIENT LIST or ACL LOG on every node, and collect the replies"),
     Group::Gyre.command("gyre|repair", -2, Handler::Server(ServerCommand::GyreRepair))
         .flags("admin noscript loading stale")
-        .arguments("[action:<STATUS|ALL|SLOT slot:integer>]").since("1.0.0")
+        .arguments("[action:<STATUS|ALL|SLOT slot:integer>] [FULL]").since("1.0.0")
         .complexity("O(N) for N nodes; the repair continues in the background")
         .summary("Start anti-entropy repair, or show its progress"),
     Group::Gyre.command("gyre|compact", -2, Handler::Server(ServerCommand::GyreCompact))

@@ -5,9 +5,11 @@
 
 use std::rc::Rc;
 
+use gyre_cluster::control::SLOW_COMMAND_US;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
+use gyre_commands::Flags;
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
 use gyre_commands::{CommandError, CommandSpec, Traits, execute};
 use gyre_protocol::{Args, Reply, Resp, Writer};
@@ -269,6 +271,13 @@ impl Session {
     /// Records a completed command in the metrics, and returns whether it belongs in the slow log.
     fn record_metrics(&self, command: &CommandSpec, duration_us: u64, tick: &Tick<'_>) -> bool {
         self.connections.metrics.record(command, duration_us);
+        if command.has_keys() && !command.flags.contains(Flags::BLOCKING) {
+            tick.worker.foreground.record(
+                duration_us > SLOW_COMMAND_US,
+                tick.now.mono,
+                &tick.node.foreground_counts,
+            );
+        }
         let threshold_ms = tick.config.latency_monitor_threshold_ms;
         let latency = &self.connections.shared.metrics.latency;
         latency.record(threshold_ms, "command", duration_us, tick.now.wall.0 / 1_000);

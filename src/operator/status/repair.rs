@@ -29,8 +29,8 @@ pub enum RepairScope {
 }
 
 /// Starts a repair, waits for it to finish, and prints the repair status. Fails if a replica was down and
-/// could not be repaired.
-pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(), CliError> {
+/// could not be repaired. If `is_full`, the repair reads all rows instead of the recent changes.
+pub fn run(target: &NodeClient, scope: RepairScope, is_full: bool, as_json: bool) -> Result<(), CliError> {
     let slot_argument;
     let args: &[&str] = match scope {
         RepairScope::Node => &["GYRE", "REPAIR"],
@@ -41,7 +41,7 @@ pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(),
         }
     };
     let targets = if scope == RepairScope::Node { vec![target.clone()] } else { target.live_nodes()? };
-    target.query(args)?;
+    target.query(&[args, is_full.then_some("FULL").as_slice()].concat())?;
     let mut bars = ProgressBars::new(!as_json && io::stderr().is_terminal());
     let (mut idle_polls, mut down_addresses) = (0, BTreeSet::new());
     while idle_polls < IDLE_POLLS_UNTIL_DONE {

@@ -492,7 +492,7 @@ fn a_handoff_of_a_large_collection_sends_only_the_missed_elements() {
         };
         assert_eq!(*record, expected_record);
         harness.reply_as_replica(2, &Record::ABSENT);
-        assert_eq!(harness.outcome(tag), Outcome::Replayed(old_member.merge(&new_member)));
+        assert_eq!(harness.outcome(tag), Outcome::Replayed(expected_record));
     }
 }
 

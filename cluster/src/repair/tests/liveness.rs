@@ -6,7 +6,7 @@ use std::time::Duration;
 use gyre_storage::Hlc;
 
 use super::world::{World, version};
-use super::{MINUTE, request_full_repair, responder, two_nodes_in_sync};
+use super::{MINUTE, request_repair, responder, two_nodes_in_sync};
 use crate::node::NodeId;
 use crate::repair::{REPAIR_INTERVAL_DEFAULT, RepairEffect, RepairMessage, RepairWork};
 use crate::time::UnixMillis;
@@ -18,7 +18,7 @@ fn a_session_survives_the_loss_of_a_request_or_a_reply() {
         let mut world = two_nodes_in_sync(100);
         world.put(&[1], "missing", b"v", version(2_000, 1));
         world.should_drop = should_drop;
-        request_full_repair(&mut world);
+        request_repair(&mut world);
         world.run_until_idle(Duration::from_secs(10));
         world.assert_replicas_equal();
         let mut sessions = world.nodes.values().flat_map(|node| &node.ended_sessions);

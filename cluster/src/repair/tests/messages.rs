@@ -1,9 +1,11 @@
 //! Tests that anti-entropy messages round-trip through the wire format, and that the decoder never panics.
 
 use crate::repair::work::{ElementsRequest, LargeKey};
+use crate::repair::{Comparison, ComparisonBounds, RepairMode};
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, ElementId, ElementKind, Hlc, PREFIX_END, Record, SLOTS, SlotRange, Version,
+    BucketDiff, BucketDigests, ChangeWindow, ElementId, ElementKind, Hlc, PREFIX_END, Record, SLOTS,
+    SlotRange, Version,
 };
 use proptest::prelude::*;
 
@@ -39,6 +41,14 @@ fn element_id() -> impl Strategy<Value = ElementId> {
     any::<u128>().prop_map(|raw| ElementId { kind: ElementKind::Set, raw })
 }
 
+fn hlc() -> impl Strategy<Value = Hlc> {
+    any::<u64>().prop_map(Hlc)
+}
+
+fn mode() -> impl Strategy<Value = RepairMode> {
+    prop_oneof![Just(RepairMode::Incremental), Just(RepairMode::Full)]
+}
+
 fn work() -> impl Strategy<Value = RepairWork> {
     let hashes = prop::collection::btree_set(any::<u64>(), 0..5);
     let request =
@@ -48,11 +58,18 @@ fn work() -> impl Strategy<Value = RepairWork> {
         .prop_map(|(bucket_count, differing_indexes)| BucketDiff { bucket_count, differing_indexes });
     let elements = (large_key(), differing_buckets, element_id())
         .prop_map(|(key, differing_buckets, from)| ElementsRequest { key, differing_buckets, from });
+    let split = (range(), 1u8..=16).prop_map(|(range, subrange_count)| Split { range, subrange_count });
+    let window = (hlc(), hlc()).prop_map(|(since, until)| ChangeWindow { since, until });
     prop_oneof![
         large_key().prop_map(RepairWork::BucketDigests),
         elements.prop_map(RepairWork::Elements),
-        short_vec((range(), 1u8..=16).prop_map(|(range, subrange_count)| Split { range, subrange_count }))
-            .prop_map(RepairWork::Digests),
+        (slot_ranges(), any::<bool>(), hlc(), hlc()).prop_map(
+            |(slot_ranges, discards_digests, start, verified_time)| {
+                RepairWork::Begin(Comparison { slot_ranges, discards_digests, start, verified_time })
+            }
+        ),
+        (short_vec(split), prop::option::of(window))
+            .prop_map(|(splits, window)| RepairWork::Digests(splits, window)),
         short_vec(range()).prop_map(RepairWork::Keys),
         short_vec(request).prop_map(RepairWork::Fetch),
         short_vec(key_record()).prop_map(RepairWork::Merge),
@@ -82,6 +99,12 @@ fn output() -> impl Strategy<Value = WorkOutput> {
         (prop::option::of(key_record()), prop::option::of(element_id()))
             .prop_map(|(entry, next)| WorkOutput::Elements { entry, next }),
         Just(WorkOutput::Marked),
+        Just(WorkOutput::WindowExpired),
+        (hlc(), prop::option::of(hlc()), any::<u64>()).prop_map(
+            |(verified_time, changes_since, key_count)| {
+                WorkOutput::Begun(ComparisonBounds { verified_time, changes_since, key_count })
+            }
+        ),
     ]
 }
 
@@ -105,11 +128,13 @@ fn message() -> impl Strategy<Value = RepairMessage> {
             RepairMessage::Response { id, process_id, clock, output }
         }),
         (any::<u64>(), rejection).prop_map(|(id, reason)| RepairMessage::Rejected { id, reason }),
-        (any::<u64>(), any::<u64>(), slot_ranges()).prop_map(|(process_id, clock, slot_ranges)| {
-            RepairMessage::Verified { process_id, clock: Hlc(clock), slot_ranges }
+        (any::<u64>(), mode(), hlc(), slot_ranges()).prop_map(|(process_id, mode, clock, slot_ranges)| {
+            RepairMessage::Verified { process_id, mode, clock, slot_ranges }
         }),
-        slot_ranges().prop_map(|slot_ranges| RepairMessage::RequestSession { slot_ranges }),
-        slot_ranges().prop_map(|slot_ranges| RepairMessage::RepairSlots { slot_ranges }),
+        (mode(), slot_ranges())
+            .prop_map(|(mode, slot_ranges)| RepairMessage::RequestSession { mode, slot_ranges }),
+        (mode(), slot_ranges())
+            .prop_map(|(mode, slot_ranges)| RepairMessage::RepairSlots { mode, slot_ranges }),
     ]
 }
 
@@ -156,9 +181,9 @@ proptest! {
 fn oversized_or_invalid_requests_are_rejected() {
     let whole_ring = PrefixRange { from: 0, end: PREFIX_END };
     let invalid_requests = [
-        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 17 }]),
-        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 0 }]),
-        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 1 }; 129]),
+        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 17 }], None),
+        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 0 }], None),
+        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 1 }; 129], None),
         RepairWork::Keys(vec![whole_ring; 129]),
         RepairWork::Fetch(vec![KeyRequest::new(whole_ring, (0..257).collect())]),
         RepairWork::Fetch(vec![KeyRequest::new(whole_ring, vec![2, 1])]),
@@ -173,6 +198,6 @@ fn oversized_or_invalid_requests_are_rejected() {
 #[test]
 fn the_encoding_of_a_request_does_not_change() {
     let split = Split { range: PrefixRange { from: 256, end: 384 }, subrange_count: 3 };
-    let bytes = encoded(&RepairMessage::Request { id: 200, work: RepairWork::Digests(vec![split]) });
-    assert_eq!(bytes, [0, 200, 1, 0, 1, 128, 2, 128, 1, 3]);
+    let bytes = encoded(&RepairMessage::Request { id: 200, work: RepairWork::Digests(vec![split], None) });
+    assert_eq!(bytes, [0, 200, 1, 1, 1, 128, 2, 128, 1, 3, 0]);
 }

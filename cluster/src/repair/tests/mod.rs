@@ -7,6 +7,7 @@
 //!
 //! The simulated wall clock starts at 1,000,000 ms, so a time such as 1,060,000 is one minute into a test.
 
+mod incremental;
 mod liveness;
 mod messages;
 mod properties;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{Body, Cell, ElementKind, Hlc, KeyRef, Row, SLOTS, SlotSet, Version};
 
-use super::{PairState, RepairError};
+use super::{PairState, RepairError, RepairMode};
 use crate::node::NodeId;
 use world::{Node, World, hash_sequence_number, ring, version};
 
@@ -40,10 +41,10 @@ fn responder(world: &World) -> u64 {
     if is_initiator(NodeId(1)) { 2 } else { 1 }
 }
 
-fn request_full_repair(world: &mut World) {
+fn request_repair(world: &mut World) {
     let nodes: Vec<u64> = world.nodes.keys().map(|id| id.0).collect();
     for id in nodes {
-        assert!(world.node(id).core.request_repair(&SlotSet::all()) > 0);
+        assert!(world.node(id).core.request_repair(&SlotSet::all(), RepairMode::Incremental) > 0);
     }
 }
 
@@ -55,7 +56,7 @@ fn equal_replicas_exchange_few_messages_and_no_rows() {
     assert_eq!(ended_sessions.len(), 1, "only one node initiates: {ended_sessions:?}");
     assert_eq!((world.rows_sent(), world.stats().keys_listed), (0, 0));
     assert!(
-        world.bytes_sent < 1_000 && world.messages_sent < 40,
+        world.bytes_sent < 1_500 && world.messages_sent < 50,
         "{} bytes, {} messages",
         world.bytes_sent,
         world.messages_sent
@@ -123,7 +124,7 @@ fn rows_sent_to_empty_node(key_count: u64, delay: Duration) -> u64 {
         world.put(&[1, 2], &format!("key-{n}"), &[7; 32], version(1_000, 1));
     }
     world.disconnected_nodes = vec![NodeId(2)];
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_for(delay);
     world.disconnected_nodes.clear();
     world.run_until_idle(MINUTE);
@@ -247,7 +248,7 @@ fn all_replicas_converge_in_a_larger_cluster() {
     world.run_for(Duration::from_secs(20));
     world.run_until_idle(MINUTE * 10);
     // A node passes on the rows that it has received only in its next sessions, so repair once more.
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_until_idle(MINUTE * 10);
     world.assert_replicas_equal();
 }
@@ -267,7 +268,7 @@ fn a_session_completes_under_continuous_writes() {
     let ended_sessions: Vec<_> = world.nodes.values().flat_map(|node| node.ended_sessions.clone()).collect();
     assert!(ended_sessions.iter().any(|(_, _, error)| error.is_none()), "{ended_sessions:?}");
     world.before_work = None;
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_until_idle(MINUTE * 10);
     world.assert_replicas_equal();
 }
@@ -308,7 +309,7 @@ fn the_rate_limit_bounds_the_number_of_records_transferred() {
     }
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE, 200));
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_for(Duration::from_secs(5));
     let records_sent = (0..3_000).filter(|n| !world.node(2).read(&format!("key-{n}")).is_absent()).count();
     assert!(
@@ -327,7 +328,7 @@ fn at_most_one_slot_group_is_compared_again_after_a_session_is_interrupted() {
     }
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE * 10, 1_000));
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_for(Duration::from_millis(2_500));
     let progress = |world: &World| {
         world.nodes.values().flat_map(|node| node.core.status(world.now).pairs).find_map(|pair| {
@@ -386,7 +387,7 @@ fn a_slot_counts_as_verified_only_once_its_verified_time_is_persisted() {
 #[test]
 fn a_peer_restart_aborts_the_session() {
     let mut world = two_nodes_in_sync(3_000);
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_for(Duration::from_millis(4));
     // The initiator is not told that its peer went down, so it can detect the restart only by the new process
     // ID in the peer's replies.
@@ -399,7 +400,7 @@ fn a_peer_restart_aborts_the_session() {
         .flat_map(|node| &node.ended_sessions)
         .any(|(.., error)| *error == Some(RepairError::PeerLost));
     assert!(is_peer_lost);
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
 }
@@ -411,11 +412,11 @@ fn replicas_converge_despite_message_loss() {
     for n in 0..300u64 {
         world.put(&[1 + n % 3], &format!("key-{n}"), b"v", version(1_000 + n, 1));
     }
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_until_idle(MINUTE * 60);
     world.should_drop = |_| false;
     for _ in 0..2 {
-        request_full_repair(&mut world);
+        request_repair(&mut world);
         world.run_until_idle(MINUTE * 10);
     }
     world.assert_replicas_equal();
@@ -551,7 +552,7 @@ fn requests_from_a_non_replica_are_rejected_until_the_rings_agree() {
     // Only node 1 gets a different ring, in which it is a replica of every slot.
     let larger_ring = ring(4, 4);
     world.set_ring(1, &larger_ring);
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_for(MINUTE);
     let is_rejected = world
         .node(1)
@@ -567,7 +568,7 @@ fn requests_from_a_non_replica_are_rejected_until_the_rings_agree() {
     );
     let original_ring = Arc::clone(&world.ring);
     world.set_ring(1, &original_ring);
-    request_full_repair(&mut world);
+    request_repair(&mut world);
     world.run_until_idle(MINUTE * 10);
     world.assert_replicas_equal();
 }
@@ -583,7 +584,7 @@ fn only_requested_slots_are_repaired_if_the_repair_interval_is_zero() {
     single_slot.insert(77);
     // The responder asks the initiator to start the session.
     let responder = responder(&world);
-    assert_eq!(world.node(responder).core.request_repair(&single_slot), 1);
+    assert_eq!(world.node(responder).core.request_repair(&single_slot, RepairMode::Incremental), 1);
     world.run_until_idle(MINUTE);
     world.run_for(Duration::from_secs(20));
     assert!(world.verified_time(responder, 77) > Hlc::ZERO);

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use super::world::{World, hash_sequence_number, version};
 use crate::node::NodeId;
+use crate::repair::RepairMode;
 
 /// Patterns of message loss. Each function takes a message's sequence number, and returns whether to drop the
 /// message.
@@ -45,7 +46,7 @@ fn apply_write(world: &mut World, (node_mask, key, operation, timestamp_ms): Wri
 
 fn request_repair(world: &mut World) {
     for id in [1, 2] {
-        assert_eq!(world.node(id).core.request_repair(&SlotSet::all()), 1);
+        assert_eq!(world.node(id).core.request_repair(&SlotSet::all(), RepairMode::Incremental), 1);
     }
 }
 

@@ -277,8 +277,9 @@ impl World {
                         node.deleted_records += usize::from(is_deleted);
                     }
                 }
-                RepairEffect::Save(bytes) => {
+                RepairEffect::Save { verified_times: bytes, oldest_needed } => {
                     let node = self.nodes.get_mut(&id).unwrap();
+                    node.store.persist_comparisons(oldest_needed).unwrap();
                     let is_saved = !node.should_fail_saves;
                     node.saved_verified_times =
                         is_saved.then_some(bytes).or(node.saved_verified_times.take());

@@ -10,6 +10,7 @@ pub mod topology;
 
 use gyre_cluster::control::ControlInput;
 use gyre_cluster::node::NodeId;
+use gyre_cluster::repair::RepairMode;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::Topology;
 use gyre_commands::args::{is_keyword, number, parse_text};
@@ -38,20 +39,22 @@ pub fn ring(node: &Node, args: Args<'_>) -> CommandResult {
 
 /// `GYRE REPAIR` starts anti-entropy between this node and its peers. `GYRE REPAIR ALL` starts it on all
 /// nodes, and `GYRE REPAIR SLOT n` starts it among the replicas of one slot. `GYRE REPAIR STATUS` reports the
-/// progress.
+/// progress. With a final `FULL`, the repair reads all rows instead of the recent changes.
 pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
-    let input = match (args.len(), args.arg(2)) {
-        (2, _) => ControlInput::RepairOwnSlots,
-        (3, option) if is_keyword(option, "STATUS") => return Ok(repair::reply(node)),
-        (3, option) if is_keyword(option, "ALL") => ControlInput::RepairEverywhere(SlotSet::all()),
+    let is_full = args.len() > 2 && is_keyword(args.arg(args.len() - 1), "FULL");
+    let slots = match (args.len() - usize::from(is_full), args.arg(2)) {
+        (2, _) => None,
+        (3, option) if is_keyword(option, "STATUS") && !is_full => return Ok(repair::reply(node)),
+        (3, option) if is_keyword(option, "ALL") => Some(SlotSet::all()),
         (4, option) if is_keyword(option, "SLOT") => {
             let slot = parse_text::<u16>(args.arg(3));
             let slot = slot.filter(|slot| *slot < SLOTS).ok_or(CommandError::text("ERR Invalid slot"))?;
-            ControlInput::RepairEverywhere(SlotSet::from_ranges(&[SlotRange { first: slot, last: slot }]))
+            Some(SlotSet::from_ranges(&[SlotRange { first: slot, last: slot }]))
         }
         _ => return Err(CommandError::SYNTAX),
     };
-    node.notify_control(input);
+    let mode = if is_full { RepairMode::Full } else { RepairMode::Incremental };
+    node.notify_control(ControlInput::Repair { slots, mode });
     Ok(Reply::Ok)
 }
 
