@@ -34,7 +34,8 @@ FAULTS = bit_rot::a_single_node clocks:: disk::deleting_keys frozen::a_frozen_no
 # work until 2.0.0 has been released.
 RELEASED ?= 1.0.0
 # Options of the differential test that make commands take other execution paths.
-DIFFERENTIAL_VARIANTS = "--tracking" "--notifications KEAn" "--tracking --notifications KEAn" "--notifications Ex"
+DIFFERENTIAL_VARIANTS = "--tracking" "--notifications KEAn" "--tracking --notifications KEAn" "--notifications Ex" \
+	"--row-cache-size 4kb" "--row-cache-size 4kb --nodes 3"
 
 # RocksDB is compiled separately from the workspace (see scripts/rocksdb/Cargo.toml). This command prefix
 # builds RocksDB if necessary, and tells Cargo to link the resulting library.

@@ -43,7 +43,8 @@ def main():
     options = parse_arguments(has_variants=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stop the servers on SIGTERM too
     print(f"seed {options.seed}", flush=True)
-    with GyreCluster(options.binary, nodes=options.nodes) as gyre, RedisReference(options.redis, 0) as redis:
+    flags = ["--row-cache-size", options.row_cache_size] if options.row_cache_size else []
+    with GyreCluster(options.binary, options.nodes, flags) as gyre, RedisReference(options.redis, 0) as redis:
         pair = ServerPair(redis.standalone, gyre.addresses[0])
         # Redis gets the same subscribers, because they affect the replies to PUBSUB.
         if options.notifications:
@@ -86,6 +87,7 @@ def parse_arguments(has_variants=False):
     if has_variants:
         parser.add_argument("--notifications", metavar="CLASSES", help="set Gyre's notify-keyspace-events, for example to KEA")
         parser.add_argument("--tracking", action="store_true", help="enable CLIENT TRACKING on the connection to Gyre")
+        parser.add_argument("--row-cache-size", metavar="SIZE", help="Gyre's setting; 4kb pages every collection of three elements")
     options = parser.parse_args()
     options.seed = random.randrange(1 << 32) if options.seed == "new" else int(options.seed)
     return options

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gyre_cluster::control::ForegroundCounts;
 use gyre_cluster::control::{
     Control, ControlContext, ControlEffect, ControlEvent, ControlInput, ControlOptions,
 };
@@ -109,6 +110,7 @@ impl Node {
             do_workers_have_same_peers: (0..env.network.nodes)
                 .all(|peer| env.network.are_worker_links_consistent(self.index, peer)),
             is_stopping: false,
+            foreground: ForegroundCounts::default(),
         }
     }
 

@@ -10,7 +10,8 @@ use gyre_cluster::sweep::SweepRequest;
 use gyre_cluster::time::UnixMillis;
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    Body, Cell, GcWatermark, Hlc, KeyRef, Record, Row, SLOTS, Slot, StorageError, Store, Version,
+    Body, Cell, ChangeWindow, GcWatermark, Hlc, KeyRef, Record, Row, SLOTS, Slot, StorageError, Store,
+    Version,
 };
 
 use crate::environment::Env;
@@ -153,8 +154,8 @@ impl StoreBug {
 }
 
 /// The wrapper through which anti-entropy accesses a node's store. It checks that each received row is in the
-/// *journal* (the checkers' list of all rows ever created), and injects the planted bug
-/// `PlantedBug::TreeMissesLeaf` if that bug is enabled.
+/// *journal* (the checkers' list of all rows ever created), and injects the planted bugs
+/// `PlantedBug::TreeMissesLeaf` and `PlantedBug::ChangesForgotten`.
 struct InstrumentedStore<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,
@@ -163,6 +164,18 @@ struct InstrumentedStore<'a> {
 }
 
 impl ReplicaStore for InstrumentedStore<'_> {
+    fn change_digests(
+        &self,
+        mut window: ChangeWindow,
+        ranges: &[PrefixRange],
+    ) -> Result<Option<Vec<RangeDigest>>, StorageError> {
+        if self.env.borrow().bug == Some(PlantedBug::ChangesForgotten) {
+            let minute_ago = Hlc::from_millis(self.store.clock_ceiling().millis().saturating_sub(60_000));
+            window.since = window.since.max(minute_ago);
+        }
+        self.store.change_digests(window, ranges)
+    }
+
     fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
         let mut digests = self.store.range_digests(ranges)?;
         if self.env.borrow().bug == Some(PlantedBug::TreeMissesLeaf) {

@@ -44,6 +44,8 @@ pub enum PlantedBug {
     SweepAssignsVersions,
     /// The Merkle trees of some slots omit all keys.
     TreeMissesLeaf,
+    /// The change index forgets changes after a minute, although not all replicas have compared them.
+    ChangesForgotten,
     /// When its process is killed, a node loses the *dirty marks* that record which parts of its Merkle trees
     /// must be rehashed.
     DirtyMarkLost,
@@ -131,7 +133,7 @@ pub enum PlantedBug {
 
 impl PlantedBug {
     /// All planted bugs.
-    pub const ALL: [PlantedBug; 47] = [
+    pub const ALL: [PlantedBug; 48] = [
         PlantedBug::AckBeforeApply,
         PlantedBug::NoReadRepair,
         PlantedBug::LastArrivalWins,
@@ -144,6 +146,7 @@ impl PlantedBug {
         PlantedBug::ClockCeilingForgotten,
         PlantedBug::SweepAssignsVersions,
         PlantedBug::TreeMissesLeaf,
+        PlantedBug::ChangesForgotten,
         PlantedBug::DirtyMarkLost,
         PlantedBug::PageLogLost,
         PlantedBug::PageContentLost,
@@ -196,6 +199,7 @@ impl PlantedBug {
             PlantedBug::ClockCeilingForgotten => "clock-ceiling-forgotten",
             PlantedBug::SweepAssignsVersions => "sweep-assigns-versions",
             PlantedBug::TreeMissesLeaf => "tree-misses-leaf",
+            PlantedBug::ChangesForgotten => "changes-forgotten",
             PlantedBug::DirtyMarkLost => "dirty-mark-lost",
             PlantedBug::PageLogLost => "page-log-lost",
             PlantedBug::PageContentLost => "page-content-lost",
@@ -343,7 +347,7 @@ impl PlantedBug {
             PlantedBug::DirtyMarkLost => disk.lose_dirty_marks(),
             PlantedBug::PageLogLost => disk.edit_page_entries(|key, _| kind_of(key) != Some(1)),
             PlantedBug::PageContentLost => disk.edit_page_entries(|key, value| {
-                value.truncate(if kind_of(key) == Some(2) { 0 } else { usize::MAX });
+                value.truncate(if kind_of(key) == Some(3) { 0 } else { usize::MAX });
                 true
             }),
             _ => {}
@@ -354,7 +358,8 @@ impl PlantedBug {
     pub const fn needs_tombstone_gc(self) -> bool {
         matches!(
             self,
-            PlantedBug::PurgedByAge
+            PlantedBug::ChangesForgotten
+                | PlantedBug::PurgedByAge
                 | PlantedBug::TombstonePurgedAlone
                 | PlantedBug::WatermarkNotAgreed
                 | PlantedBug::ExpiredMemberKeepsData

@@ -9,7 +9,7 @@ const THREADS: usize = 2;
 
 /// Each bug, with the maximum number of seeds that may be tried before it is caught. `docs/simulation.md`
 /// lists how many seeds it actually takes to catch each one.
-const SEED_LIMITS: [(PlantedBug, u64); 47] = [
+const SEED_LIMITS: [(PlantedBug, u64); 48] = [
     (PlantedBug::AckBeforeApply, 20),
     (PlantedBug::NoReadRepair, 30),
     (PlantedBug::LastArrivalWins, 10),
@@ -22,6 +22,7 @@ const SEED_LIMITS: [(PlantedBug, u64); 47] = [
     (PlantedBug::ClockCeilingForgotten, 2_000),
     (PlantedBug::SweepAssignsVersions, 20),
     (PlantedBug::TreeMissesLeaf, 120),
+    (PlantedBug::ChangesForgotten, 5),
     (PlantedBug::DirtyMarkLost, 20),
     (PlantedBug::PageLogLost, 100),
     (PlantedBug::PageContentLost, 100),
