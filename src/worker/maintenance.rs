@@ -40,7 +40,7 @@ pub fn run(node: &Node, should_stop: &AtomicBool) {
     }
 }
 
-/// Runs the background work for the paged collections of `node`'s store until `should_stop` is set.
+/// Maintains the paged collections and the change index of `node`'s store until `should_stop` is set.
 pub fn run_paging(node: &Node, should_stop: &AtomicBool) {
     while !should_stop.load(Ordering::Acquire) {
         if let Err(error) = node.store.maintain_change_index() {

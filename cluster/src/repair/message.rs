@@ -23,7 +23,7 @@ use crate::wire::Malformed;
 /// Maximum number of ranges of consecutive slots in a message. Two ranges are separated by at least one slot, so
 /// the 16,384 slots form at most 8,192 ranges.
 const SLOT_RANGES_MAX: usize = 8_192;
-/// Maximum number of Merkle digests in a response.
+/// Maximum number of range digests in a response.
 const DIGESTS_MAX: usize = SPLITS_MAX * SPLIT_SUBRANGES_MAX as usize;
 
 /// Why a peer rejected a request. In the error messages, "its" refers to the peer.

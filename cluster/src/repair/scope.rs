@@ -32,7 +32,7 @@ pub enum RepairMode {
 pub struct Comparison {
     /// The slots, as ranges in ascending order.
     pub slot_ranges: Vec<SlotRange>,
-    /// Whether the Merkle digests of the slots must be computed anew from the rows.
+    /// Whether the Merkle digests of the slots must be recomputed from the rows.
     pub discards_digests: bool,
     /// The time as of which the slots are to be verified. Each node lowers it to its own clock.
     pub start: Hlc,

@@ -1,6 +1,6 @@
 //! Decides whether the pages of a collection are worth keeping up to date.
 //!
-//! A write to a random place of a collection that is much larger than memory rewrites whole pages. That is wasted if
+//! A random write to a collection that is much larger than memory rewrites whole pages. That work is wasted if
 //! all commands name their elements, as in a bulk load, because such commands can read the rows instead. Once the
 //! rewrites since the last *whole* read have cost several times as much as a rebuild, the store discards the pages, and
 //! the collection is *dormant* until a command needs it whole or the writes pause. This is the break-even rule of the
