@@ -73,11 +73,13 @@ pub(crate) fn read_key(
     let mut key_prefix = Vec::with_capacity(key.key.len() + 10);
     put_key(&mut key_prefix, key);
     let (mut assembler, mut is_too_large) = (RecordAssembler::default(), false);
-    assembler.builder.elements_mut().begin_bulk_load();
+    assembler.is_bulk_load = true;
     let walk_result = engine.walk_key(&key_prefix, tier, &mut |row_key, row_value| {
         let advance = assembler.add_row(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
-        is_too_large =
-            limits.is_exceeded_by(assembler.element_count, assembler.builder.elements_mut().bytes());
+        is_too_large = limits.is_exceeded_by(
+            assembler.element_count,
+            assembler.builder.as_mut().map_or(0, |builder| builder.elements_mut().bytes()),
+        );
         Ok(if assembler.is_complete() || is_too_large { Advance::Stop } else { advance })
     })?;
     if walk_result == WalkResult::NeedsDiskIo || is_too_large {
@@ -92,7 +94,10 @@ pub(crate) fn read_key(
 /// is complete only after its parts, which follow the register row.
 #[derive(Default)]
 pub(crate) struct RecordAssembler {
-    builder: RecordBuilder<'static>,
+    /// The cells that precede the register row. Most keys have none, and a scan moves an assembler for each key.
+    builder: Option<Box<RecordBuilder<'static>>>,
+    /// Whether the indexes of the elements are built at the end, instead of being updated for each element.
+    is_bulk_load: bool,
     /// Number of sibling cells that the walk has visited.
     sibling_cell_count: usize,
     /// Number of elements that the walk has visited, including tombstones. Excludes the elements that a scan
@@ -132,28 +137,29 @@ impl RecordAssembler {
         match (key.cell, value.body) {
             _ if self.is_complete() => {}
             (Cell::Counter { actor }, Body::Counter { base, sum }) => {
-                self.builder.add_counter(CounterCell { actor, version: key.version, base, sum });
+                self.builder().add_counter(CounterCell { actor, version: key.version, base, sum });
             }
             (Cell::Siblings { actor }, Body::Siblings { base, set }) => {
                 self.sibling_cell_count += 1;
-                self.builder.add_sibling_cell(actor, key.version, base, Cow::Owned(set.to_vec()));
+                self.builder().add_sibling_cell(actor, key.version, base, Cow::Owned(set.to_vec()));
             }
             (Cell::Element { id }, body) => {
                 self.element_count += 1;
-                self.builder.elements_mut().put(id, key.version, body.bytes());
+                self.builder().elements_mut().put(id, key.version, body.bytes());
             }
             (Cell::Register, body) => {
                 let register = Register::new(key.version, value.expiry, body);
                 let mut register = register.ok_or_else(|| StorageError::corrupt(CELL_KIND_MISMATCH))?;
+                let mut builder: RecordBuilder<'_> =
+                    self.builder.take().map(|builder| *builder).unwrap_or_default();
                 // An in-place update such as `SETRANGE` copies a string into *chunks*, which are stored as
                 // elements. The value in the register row is then obsolete, and is not read.
-                let is_in_chunks = self.builder.is_rewritten_since(key.version);
-                if is_in_chunks || strings == IncludeStrings::None && !self.builder.has_counters() {
+                let is_in_chunks = builder.is_rewritten_since(key.version);
+                if is_in_chunks || strings == IncludeStrings::None && !builder.has_counters() {
                     let bytes = register.value.map_or(0, <[u8]>::len) + value.long_string_len;
                     self.omitted_string_bytes = if is_in_chunks { 0 } else { bytes };
                     register.value = register.value.map(|_| &[][..]);
                 }
-                let mut builder: RecordBuilder<'_> = std::mem::take(&mut self.builder);
                 builder.add_register(register);
                 let record = builder.build();
                 if is_in_chunks || value.long_string_len == 0 {
@@ -169,6 +175,16 @@ impl RecordAssembler {
             _ => return Err(StorageError::corrupt(CELL_KIND_MISMATCH)),
         }
         Ok(Advance::NextCell)
+    }
+
+    fn builder(&mut self) -> &mut RecordBuilder<'static> {
+        self.builder.get_or_insert_with(|| {
+            let mut builder = Box::<RecordBuilder<'_>>::default();
+            if self.is_bulk_load {
+                builder.elements_mut().begin_bulk_load();
+            }
+            builder
+        })
     }
 
     fn add_part(&mut self, key: &RowKey<'_>, value: &RowValue<'_>) -> Result<Advance, StorageError> {
@@ -224,7 +240,7 @@ impl RecordAssembler {
     }
 
     pub(crate) fn into_record(self) -> Record {
-        self.complete_record.unwrap_or_else(|| self.builder.build())
+        self.complete_record.or_else(|| self.builder.map(|builder| builder.build())).unwrap_or(Record::ABSENT)
     }
 }
 

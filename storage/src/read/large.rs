@@ -76,11 +76,11 @@ impl<'a> LargeKeyReader<'a> {
         mut choose: impl FnMut(ElementId, Version, Option<&[u8]>) -> ElementAction,
     ) -> Result<RecordAssembler, StorageError> {
         let mut assembler = RecordAssembler::default();
-        assembler.builder.elements_mut().raise_base(self.base);
-        assembler.builder.elements_mut().begin_bulk_load();
+        assembler.builder().elements_mut().raise_base(self.base);
+        assembler.builder().elements_mut().begin_bulk_load();
         self.engine.walk_key(&self.key_prefix, Tier::DiskUncached, &mut |row_key, row_value| {
             let (key, value) = (decode_row_key(row_key)?, decode_row_value(row_value)?);
-            let elements = assembler.builder.elements_mut();
+            let elements = assembler.builder().elements_mut();
             let id = match key.cell {
                 Cell::Element { id } if !applies_to_whole_key(id) => id,
                 _ => return assembler.add_row(&key, &value, strings),
@@ -146,7 +146,7 @@ impl<'a> LargeKeyReader<'a> {
                 Cell::Element { id } if !applies_to_whole_key(id) && !requested_ids.contains(&id) => id,
                 _ => return assembler.add_row(&key, &value, IncludeStrings::Short),
             };
-            let elements = assembler.builder.elements_mut();
+            let elements = assembler.builder().elements_mut();
             if key.version > self.base
                 && value.body != Body::Tombstone
                 && !elements.is_trimmed(id, key.version, value.body.bytes())
