@@ -1,15 +1,17 @@
 //! Backoff for memory-only reads. A read is first attempted without disk I/O. If it turns out to need the
 //! disk (a *miss*), it starts over as a disk read, and the work of the first attempt, about half that of a
-//! full read, is wasted. If the data set is much larger than memory, almost all attempts miss. So after a
-//! series of misses, most reads skip the memory-only attempt and go straight to disk.
+//! full read, is wasted. If the data set is much larger than memory, almost all attempts miss. So while
+//! fewer than a fifth of them succeed, most reads skip the memory-only attempt and go straight to disk.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The number of consecutive misses after which the backoff begins. It is also the sampling interval: during
-/// the backoff, one read in 16 is still attempted in memory.
-const CONSECUTIVE_MISSES_MAX: u32 = 16;
+/// The miss score from which the backoff applies. It is also the sampling interval: during the backoff, one read in
+/// 16 is still attempted in memory.
+const SCORE_MAX: u32 = 16;
+/// An attempt that succeeds (a *hit*) makes up for this many misses, because it saves waking a thread.
+const MISSES_PER_HIT: u32 = 4;
 
-/// Number of attempts that missed or were skipped since the last attempt that succeeded (a *hit*). Concurrent
+/// The *miss score*, which each miss and each skipped attempt raise by one, and which hits lower. Concurrent
 /// updates may be lost, which is harmless for a heuristic.
 #[derive(Debug, Default)]
 pub(crate) struct MissBackoff(AtomicU32);
@@ -18,16 +20,14 @@ impl MissBackoff {
     /// Calls `read`, a memory-only read that returns `None` on a miss, and returns its result. During the
     /// backoff, usually returns `None` without calling `read`.
     pub(crate) fn attempt<T, E>(&self, read: impl FnOnce() -> Result<Option<T>, E>) -> Result<Option<T>, E> {
-        let calls_since_hit = self.0.load(Ordering::Relaxed);
-        let read_result = if calls_since_hit < CONSECUTIVE_MISSES_MAX
-            || calls_since_hit.is_multiple_of(CONSECUTIVE_MISSES_MAX)
-        {
-            read()?
-        } else {
-            None
-        };
+        let score = self.0.load(Ordering::Relaxed);
+        let read_result = if score < SCORE_MAX || score.is_multiple_of(SCORE_MAX) { read()? } else { None };
         self.0.store(
-            if read_result.is_some() { 0 } else { calls_since_hit.wrapping_add(1) },
+            if read_result.is_some() {
+                score.min(SCORE_MAX).saturating_sub(MISSES_PER_HIT)
+            } else {
+                score.wrapping_add(1)
+            },
             Ordering::Relaxed,
         );
         Ok(read_result)
@@ -55,8 +55,16 @@ mod tests {
     #[test]
     fn after_consecutive_misses_most_attempts_are_skipped_until_one_hits() {
         let backoff = MissBackoff::default();
-        assert_eq!(count_attempts(&backoff, CONSECUTIVE_MISSES_MAX, None), CONSECUTIVE_MISSES_MAX);
-        assert_eq!(count_attempts(&backoff, 10 * CONSECUTIVE_MISSES_MAX, None), 10);
+        assert_eq!(count_attempts(&backoff, SCORE_MAX, None), SCORE_MAX);
+        assert_eq!(count_attempts(&backoff, 10 * SCORE_MAX, None), 10);
         assert_eq!(count_attempts(&backoff, 100, Some(())), 100);
+    }
+
+    #[test]
+    fn a_rare_hit_suspends_the_backoff_only_briefly() {
+        let backoff = MissBackoff::default();
+        count_attempts(&backoff, SCORE_MAX, None);
+        assert_eq!(count_attempts(&backoff, 1, Some(())), 1);
+        assert_eq!(count_attempts(&backoff, SCORE_MAX, None), MISSES_PER_HIT + 1);
     }
 }
