@@ -20,12 +20,14 @@ const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// background scan brings these counts up to date in small steps. One step takes a few milliseconds.
 const KEYS_PER_COUNTING_STEP: usize = 4_096;
 /// After a counting step, the scan pauses for the step's duration multiplied by a *pause factor*. This is the
-/// pause factor while the node receives no writes.
-const PAUSE_FACTOR_NO_WRITES: u32 = 1;
-/// The pause factor while the node receives writes and the row cache's key filter is still being built. The
+/// pause factor while the node is idle.
+const PAUSE_FACTOR_IDLE: u32 = 1;
+/// A node is idle if it has received no writes and at most this many commands since the previous step.
+const IDLE_COMMANDS_MAX: u64 = 64;
+/// The pause factor while the node is busy and the row cache's key filter is still being built. The
 /// key filter is a Bloom filter that identifies absent keys without a disk read.
 const PAUSE_FACTOR_WARMUP: u32 = 4;
-/// The pause factor while the node receives writes and the key filter is complete. It limits counting to 2%
+/// The pause factor at all other times. It limits counting to 2%
 /// of the time. Counting faster would waste CPU time, because the writes soon make most of the recomputed
 /// counts stale again.
 const PAUSE_FACTOR_BUSY: u32 = 49;
@@ -35,8 +37,8 @@ const COUNTING_IDLE_PAUSE: Duration = Duration::from_millis(500);
 /// State of the maintenance tasks.
 #[derive(Default)]
 pub(super) struct Maintenance {
-    /// Total number of rows that the store had committed when the last counting step ended.
-    rows_at_last_count: u64,
+    /// The total numbers of committed rows and of client commands when the last counting step ended.
+    activity_at_last_count: (u64, u64),
     /// Total number of commits that the store had made at the start of the last compaction that was run to
     /// reclaim space. `None` if that compaction failed, or if the disk has had free space since then.
     commits_at_compaction: Option<u64>,
@@ -62,12 +64,13 @@ impl Control {
         has_more: Result<bool, StorageError>,
         elapsed: Duration,
     ) {
-        let rows = self.store.rows_committed();
-        let has_no_new_writes = std::mem::replace(&mut self.maintenance.rows_at_last_count, rows) == rows;
-        let pause_factor = match (has_no_new_writes, self.store.is_key_filter_complete()) {
-            (true, _) => PAUSE_FACTOR_NO_WRITES,
-            (false, false) => PAUSE_FACTOR_WARMUP,
-            (false, true) => PAUSE_FACTOR_BUSY,
+        let activity = (self.store.rows_committed(), context.foreground.commands);
+        let (rows, commands) = std::mem::replace(&mut self.maintenance.activity_at_last_count, activity);
+        let is_idle = rows == activity.0 && activity.1.saturating_sub(commands) <= IDLE_COMMANDS_MAX;
+        let pause_factor = match (is_idle, self.store.is_filling_filter()) {
+            (true, _) => PAUSE_FACTOR_IDLE,
+            (false, true) => PAUSE_FACTOR_WARMUP,
+            (false, false) => PAUSE_FACTOR_BUSY,
         };
         let has_more = ok_or_log(has_more, "count keys", &mut self.effects).unwrap_or(false);
         self.timers.schedule(

@@ -91,7 +91,8 @@ impl Store {
         self.key_counts.invalidate();
     }
 
-    fn is_filling_filter(&self) -> bool {
+    /// Whether recounts are adding keys to the Bloom filter: it is incomplete, and not yet known to be too small.
+    pub fn is_filling_filter(&self) -> bool {
         !self.is_key_filter_complete()
             && self.keys_in_filter.load(Ordering::Relaxed) < self.cache.filter_keys_max()
     }
