@@ -10,6 +10,7 @@
 
 mod bootstrap;
 pub mod clocks;
+mod hints;
 pub mod rejoin;
 
 use std::cell::{Cell, RefCell};
@@ -36,7 +37,7 @@ use gyre_cluster::repair::RepairError;
 use gyre_cluster::rmw::RmwReply;
 use gyre_cluster::tombstone_gc::member_expiry::ExpiryVote;
 use gyre_cluster::topology::{Plan, Topology, TransitionPhase};
-use gyre_storage::{EvictionSample, Hint, Hlc, KeyRef, Record, Store};
+use gyre_storage::{EvictionSample, KeyRef};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
@@ -262,9 +263,11 @@ impl ControlShell {
             ControlEffect::Job(job) => {
                 spawn_local(Rc::clone(self).run_job(job));
             }
-            ControlEffect::ReplayHint { target, hint } => node.on_worker(BACKGROUND_WORKER, move |worker| {
-                spawn_local(replay_hint(Rc::clone(worker), target, hint));
-            }),
+            ControlEffect::ReplayHints { target, hints } => {
+                node.on_worker(BACKGROUND_WORKER, move |worker| {
+                    spawn_local(hints::replay(Rc::clone(worker), target, hints));
+                });
+            }
             ControlEffect::DeleteExpired { db, key } => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 // On failure, the expiry sweeper's next pass finds the key again.
                 drop(worker.execute(|core, shell, now, tag| {
@@ -332,40 +335,6 @@ impl ControlShell {
         .await;
         self.input(ControlInput::JobDone { result, elapsed });
     }
-}
-
-/// *Replays* a hint for hinted handoff: sends the record of the hint's key to `target`, the node that missed
-/// a write, and reports the result to the control plane.
-async fn replay_hint(worker: Rc<Worker>, target: NodeId, hint: Hint) {
-    let missed_since = worker.node().store.first_missed(target.0, hint.key());
-    // A fallback sends all its rows.
-    let sent_since =
-        if worker.inspect(|core| core.is_replica_of(hint.key())) { missed_since } else { Hlc::ZERO };
-    let outcome = if defer_to_anti_entropy(&worker.node().store, &hint, sent_since).await {
-        // Anti-entropy will deliver the key, so report the hint as delivered, with an empty record.
-        Outcome::Replayed(Record::ABSENT)
-    } else {
-        worker
-            .execute(|core, shell, now, tag| core.replay(shell, now, tag, (target, missed_since), hint.key()))
-            .await
-    };
-    worker.node().notify_control(ControlInput::HintReplayed { target, hint, outcome });
-}
-
-/// If the hint's key is a collection with too many rows from `since` on, marks its slot for repair and returns
-/// `true`. Such a key is not handed off: anti-entropy sends the differences instead, page by page.
-async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint, since: Hlc) -> bool {
-    if store.try_read_versions(hint.key()).is_ok_and(|record| record.is_some_and(|record| !record.is_paged()))
-    {
-        return false;
-    }
-    let (store, hint) = (Arc::clone(store), hint.clone());
-    let slot_marks = [(hint.key().slot(), hint.missed_hlc)];
-    blocking(move || {
-        store.is_too_large_to_send(hint.key(), since) == Ok(true)
-            && store.mark_for_repair(&slot_marks).is_ok()
-    })
-    .await
 }
 
 /// Sets the node's flag that means "the data has reached `max-data`, and no more keys can be evicted", and

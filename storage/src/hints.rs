@@ -180,6 +180,34 @@ pub(crate) fn page(
     Ok(hints)
 }
 
+/// Those of `hints` that are still stored for `target` with the same value, each with its engine key. Scans the range
+/// that they span, so they should come from one [`page`].
+pub(crate) fn find_unchanged<'a>(
+    engine: &dyn Engine,
+    target: u64,
+    hints: &'a [Hint],
+) -> Result<Vec<(Vec<u8>, &'a Hint)>, StorageError> {
+    let with_engine_key = |hint: &'a Hint| {
+        let (key, mut engine_key) = (hint.key(), Vec::with_capacity(HEADER_BYTES + hint.key.len()));
+        put_key(&mut engine_key, target, key);
+        (engine_key, hint)
+    };
+    let mut sorted = Vec::from_iter(hints.iter().map(with_engine_key));
+    sorted.sort_by(|(left, _), (right, _)| left.cmp(right));
+    let Some(((first, _), (last, _))) = sorted.first().zip(sorted.last()) else { return Ok(sorted) };
+    let (start, end) = (first.clone(), [last, &[0][..]].concat());
+    let (mut remaining, mut unchanged) = (sorted.into_iter().peekable(), Vec::new());
+    engine.walk_range(Family::Hints, &start, Some(&end), &mut |stored_key, value| {
+        let mut candidates =
+            std::iter::from_fn(|| remaining.next_if(|(key, _)| key.as_slice() <= stored_key));
+        unchanged.extend(candidates.find(|(key, hint)| {
+            key == stored_key && value == Hint::encode_value(hint.missed_hlc, hint.sequence)
+        }));
+        Ok(Advance::Next)
+    })?;
+    Ok(unchanged)
+}
+
 /// The slots marked for repair, ascending, each with the timestamp up to which rows may be missing.
 pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageError> {
     let decode = |value: &[u8]| Some(Hlc(u64::from_be_bytes(value.try_into().ok()?)));
@@ -218,6 +246,9 @@ impl TargetIndex {
     fn remove(&mut self, hash: u64, key_len: usize) -> u64 {
         if self.keys.remove(&hash).is_none() {
             return 0;
+        }
+        if self.keys.is_empty() {
+            self.keys.shrink_to_fit();
         }
         let bytes = hint_bytes(key_len).min(self.bytes);
         self.bytes -= bytes;

@@ -158,12 +158,11 @@ pub enum ControlInput {
         /// How long the job ran, excluding the time that it waited for a thread.
         elapsed: Duration,
     },
-    /// [`ControlEffect::ReplayHint`] has completed.
-    HintReplayed {
+    /// Some or all hints of a [`ControlEffect::ReplayHints`] have been replayed.
+    HintsReplayed {
         target: NodeId,
-        hint: Hint,
-        /// The outcome of [`Coordinator::replay`](crate::coordinator::Coordinator::replay).
-        outcome: Outcome,
+        /// Each hint, with the outcome of [`Coordinator::replay`](crate::coordinator::Coordinator::replay).
+        outcomes: Vec<(Hint, Outcome)>,
     },
     /// [`ControlEffect::Evict`] has completed and deleted `key_count` keys.
     Evicted { key_count: u64 },
@@ -197,9 +196,9 @@ pub enum ControlEffect {
     },
     /// Run a storage operation on a thread that may block. Completes with [`ControlInput::JobDone`].
     Job(StorageJob),
-    /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the hint, that is, send the
-    /// record of the hinted key to `target`. Completes with [`ControlInput::HintReplayed`].
-    ReplayHint { target: NodeId, hint: Hint },
+    /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) each hint, that is, send the
+    /// record of the hinted key to `target`. Completes with [`ControlInput::HintsReplayed`].
+    ReplayHints { target: NodeId, hints: Vec<Hint> },
     /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key that holds an
     /// expired collection.
     DeleteExpired { db: u8, key: Vec<u8> },

@@ -237,8 +237,10 @@ impl Control {
             ControlInput::Topology { topology, ring } => self.set_topology(context, topology, ring),
             ControlInput::Message { from, bytes } => self.receive(context, from, &bytes),
             ControlInput::JobDone { result, elapsed } => self.on_job_done(context, result, elapsed),
-            ControlInput::HintReplayed { target, hint, outcome } => {
-                self.hints.on_response(now, target, hint, outcome);
+            ControlInput::HintsReplayed { target, outcomes } => {
+                for (hint, outcome) in outcomes {
+                    self.hints.on_response(now, target, hint, outcome);
+                }
                 self.timers.schedule_soon(Task::Hints, now);
             }
             ControlInput::Evicted { key_count } => {

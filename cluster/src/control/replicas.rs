@@ -1,5 +1,6 @@
 //! Drives replica synchronization: hinted handoff and anti-entropy.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gyre_storage::{HintStats, Hlc, SlotSet};
@@ -26,6 +27,8 @@ const THROTTLE_THRESHOLD: Duration = Duration::from_millis(2);
 /// The hint window (how long hints are kept for a node that is down) is capped at `tombstone-grace` divided
 /// by this number, because tombstone GC cannot remove tombstones that are newer than an undelivered hint.
 const HINT_WINDOW_DIVISOR: u32 = 2;
+/// Maximum number of hints in one effect. Several batches are in flight, so that reading overlaps with sending.
+const REPLAY_BATCH_HINTS: usize = 256;
 
 impl Control {
     /// Advances hint replay: the delivery of missed writes to the nodes for which this node holds hints.
@@ -39,12 +42,20 @@ impl Control {
         let stats = self.store.hint_stats();
         self.announce_hint_targets(context, &stats);
         self.hints.step(context.now, &stats, &mut core_effects);
+        let mut batches = BTreeMap::<NodeId, Vec<_>>::new();
         for effect in core_effects {
             self.effects.push(match effect {
                 ReplayEffect::ReadPage { target, after, limit } => {
                     ControlEffect::Job(StorageJob::ReadHints { target, after, limit })
                 }
-                ReplayEffect::Replay { target, hint } => ControlEffect::ReplayHint { target, hint },
+                ReplayEffect::Replay { target, hint } => {
+                    let batch = batches.entry(target).or_default();
+                    batch.push(hint);
+                    if batch.len() < REPLAY_BATCH_HINTS {
+                        continue;
+                    }
+                    ControlEffect::ReplayHints { target, hints: std::mem::take(batch) }
+                }
                 ReplayEffect::DeleteHints { target, delivered } => {
                     ControlEffect::Job(StorageJob::DeleteHints { target, replayed: delivered })
                 }
@@ -61,6 +72,9 @@ impl Control {
                 }
             });
         }
+        let partial_batches = batches.into_iter().filter(|(_, hints)| !hints.is_empty());
+        self.effects
+            .extend(partial_batches.map(|(target, hints)| ControlEffect::ReplayHints { target, hints }));
         context.now.mono + self.hints.next_step_delay()
     }
 

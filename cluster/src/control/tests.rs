@@ -224,7 +224,7 @@ fn a_hint_is_replayed_once_its_target_is_connected() {
     let is_replayed = |world: &World| {
         let mut emitted_effects = world.nodes[0].emitted_effects.iter();
         emitted_effects
-            .any(|effect| matches!(effect, ControlEffect::ReplayHint { target: to, .. } if *to == target))
+            .any(|effect| matches!(effect, ControlEffect::ReplayHints { target: to, .. } if *to == target))
     };
     world.run_for(20_000);
     assert!(!is_replayed(&world));

@@ -54,7 +54,7 @@ pub const REPLAY_RATE_MIN: u32 = 2_000;
 /// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
 /// Hints read per page.
-const PAGE_HINTS: usize = 2_048;
+const PAGE_HINTS: usize = 16_384;
 /// Hints deleted per batch.
 const DELETE_BATCH_HINTS: usize = 256;
 /// The token bucket's capacity is `rate / BURST_DIVISOR` keys, which limits the burst after a pause.

@@ -14,7 +14,7 @@ use crate::time::{MonoMicros, Now};
 /// The *window* is the maximum number of records in flight to a target. It starts at the minimum, and grows with each
 /// acknowledgment, up to the maximum or until records of the acknowledged size would fill [`WINDOW_BYTES`].
 const WINDOW_MIN: usize = 32;
-const WINDOW_MAX: usize = 512;
+const WINDOW_MAX: usize = 2_048;
 const WINDOW_BYTES: usize = 1 << 20;
 /// Backoff after a target's first failure; it doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);

@@ -58,15 +58,7 @@ impl Store {
     ) -> Result<usize, StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
-        let mut unchanged_hints = Vec::new();
-        for hint in delivered_hints {
-            let mut hint_key = Vec::new();
-            hints::put_key(&mut hint_key, target, hint.key());
-            let value = self.engine.get(Family::Hints, &hint_key)?;
-            if value.as_deref() == Some(&Hint::encode_value(hint.missed_hlc, hint.sequence)[..]) {
-                unchanged_hints.push((hint_key, hint));
-            }
-        }
+        let unchanged_hints = hints::find_unchanged(self.engine.as_ref(), target, delivered_hints)?;
         removal.finish(|concurrent_commits| {
             let (mut batch, mut removed_hints) = (Batch::default(), Vec::new());
             for (hint_key, hint) in unchanged_hints {

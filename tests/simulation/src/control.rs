@@ -160,7 +160,11 @@ impl Node {
                 let payload = NodeEvent::Job { job: Box::new(job), duration };
                 self.schedule_at(env, env.queue.now() + duration, payload);
             }
-            ControlEffect::ReplayHint { target, hint } => self.replay_hint(env, target, &hint),
+            ControlEffect::ReplayHints { target, hints } => {
+                for hint in &hints {
+                    self.replay_hint(env, target, hint);
+                }
+            }
             ControlEffect::DeleteExpired { db, key } => {
                 let Some(Process { control, .. }) = &mut self.process else { return };
                 control.last_sequence_number += 1;
@@ -291,7 +295,7 @@ impl Node {
         let sequence_number = tag.0 & ((1 << NODE_INDEX_SHIFT) - 1);
         let Some(Process { control, .. }) = &mut self.process else { return };
         let Some((target, hint)) = control.replays.remove(&sequence_number) else { return };
-        self.step_control(env, ControlInput::HintReplayed { target, hint, outcome });
+        self.step_control(env, ControlInput::HintsReplayed { target, outcomes: vec![(hint, outcome)] });
     }
 
     /// Runs store maintenance. If the store has failed, filled up or recovered, notifies the workers and the
