@@ -18,6 +18,7 @@ mod logging;
 mod net;
 mod operator;
 mod peer;
+mod process;
 mod server;
 mod tls;
 mod worker;

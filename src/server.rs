@@ -111,6 +111,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     let maintenance_threads = vec![
         spawn_maintenance("gyre-sync", maintenance::run)?,
         spawn_maintenance("gyre-pages", maintenance::run_paging)?,
+        spawn_maintenance("gyre-memory", maintenance::run_memory_control)?,
     ];
     let reclamation_thread = {
         let node = Arc::clone(&node);

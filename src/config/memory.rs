@@ -39,6 +39,14 @@ const REQUEST_BUDGET_DIVISOR: usize = 4;
 /// MiB), plus headroom.
 const REQUEST_BUDGET_BYTES_MIN: usize = 640 << 20;
 
+/// The resident memory that a node may use in addition to `memory` before its row cache begins to shrink: about
+/// that of an idle node.
+const UNPRESSURED_OVERHEAD_BYTES: usize = 32 << 20;
+/// From that point on, the row cache reaches its minimum size within `memory` divided by this, plus
+/// [`PRESSURE_RANGE_BYTES_MIN`].
+const PRESSURE_RANGE_DIVISOR: usize = 8;
+const PRESSURE_RANGE_BYTES_MIN: usize = 16 << 20;
+
 /// Memory available to this process, in bytes: the smaller of physical memory and the tightest limit of an
 /// enclosing cgroup (a container or systemd unit).
 pub fn available_bytes() -> usize {
@@ -75,6 +83,19 @@ impl Config {
     pub fn request_budget_bytes(&self) -> usize {
         let longest_value_with_headroom = self.proto_max_bulk_len.saturating_add(self.proto_max_bulk_len / 4);
         (self.memory / REQUEST_BUDGET_DIVISOR).max(REQUEST_BUDGET_BYTES_MIN).max(longest_value_with_headroom)
+    }
+
+    /// The percentage of its size that the row cache must give up while the process has `resident_bytes`. This
+    /// compensates for all memory that is not accounted for: buffers, indexes and the allocator's fragmentation.
+    ///
+    /// It is a proportional controller. One with an integral term would empty the cache, because the allocator
+    /// returns memory only long after the eviction that has freed it.
+    pub fn memory_pressure_percent(&self, resident_bytes: usize) -> usize {
+        let budget_bytes = self.memory.max(self.cache_and_memtable_bytes());
+        let excess_bytes =
+            resident_bytes.saturating_sub(budget_bytes).saturating_sub(UNPRESSURED_OVERHEAD_BYTES);
+        let range_bytes = budget_bytes / PRESSURE_RANGE_DIVISOR + PRESSURE_RANGE_BYTES_MIN;
+        (excess_bytes / (range_bytes / 100)).min(100)
     }
 
     /// Total size limit of caches and memtables, in bytes. Equals `memory` unless one of the sizes was set
@@ -197,6 +218,17 @@ mod tests {
             config.set_memory(memory);
             let total = config.cache_and_memtable_bytes();
             assert!(total <= memory && total > memory - (1 << 20), "{memory}: {total}");
+        }
+    }
+
+    #[test]
+    fn the_pressure_begins_above_the_memory_setting_and_peaks_below_the_documented_limit() {
+        for memory in [MEMORY_BYTES_MIN, 256 << 20, 32 << 30] {
+            let mut config = Config::default();
+            config.set_memory(memory);
+            let resident =
+                [0, memory + (32 << 20), memory + memory / 16 + (40 << 20), memory + memory / 4 + (48 << 20)];
+            assert_eq!(resident.map(|bytes| config.memory_pressure_percent(bytes)), [0, 0, 50, 100]);
         }
     }
 

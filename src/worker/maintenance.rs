@@ -10,12 +10,16 @@ use gyre_cluster::control::ControlInput;
 use gyre_cluster::gossip::StoreHealth;
 use gyre_storage::{DiskStats, FsyncPolicy, StorageError};
 
+use crate::process;
 use crate::worker::node::Node;
 
 /// Interval of the disk space check, and of write-ahead log syncs under `appendfsync everysec`.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 const PAGING_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval at which the size of the row cache is adjusted.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the maintenance loop of `node`'s store until `should_stop` is set.
 pub fn run(node: &Node, should_stop: &AtomicBool) {
@@ -37,6 +41,16 @@ pub fn run(node: &Node, should_stop: &AtomicBool) {
                 None => tracing::info!(free = disk.free_bytes, "the disk has enough free space again"),
             }
         }
+    }
+}
+
+/// Adjusts the row cache to the resident memory of the process until `should_stop` is set. This needs its own
+/// thread, because the other loops wait for the disk just when buffers grow.
+pub fn run_memory_control(node: &Node, should_stop: &AtomicBool) {
+    while !should_stop.load(Ordering::Acquire) {
+        let resident_bytes = usize::try_from(process::resident_bytes()).unwrap_or(usize::MAX);
+        node.store.balance_memory(node.config.load().memory_pressure_percent(resident_bytes));
+        thread::park_timeout(MEMORY_INTERVAL);
     }
 }
 

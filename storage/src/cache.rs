@@ -44,6 +44,7 @@
 //! For each write, the cache also reports the change in the key's *effective expiry*: the time from which the
 //! key no longer exists for reads. The store needs these reports for its [key counts](crate::key_counts).
 
+mod budget;
 mod committer;
 mod elements;
 mod entry;
@@ -57,6 +58,7 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as TableEntry;
 use parking_lot::{Mutex, MutexGuard};
 
+use self::budget::ELEMENTS_BUDGET_DIVISOR;
 use self::committer::Committer;
 use self::entry::{Entry, encode_row, is_too_large, merge_into, put_entry_key};
 use self::group::{GROUPS_PER_STRIPE, Group, GroupLocation, STRIPES};
@@ -70,16 +72,9 @@ use crate::version::Version;
 use crate::visibility::Visibility;
 
 /// Memory overhead of an entry: its hash table bucket (at the typical load factor), and an allocation header.
-const ENTRY_OVERHEAD_BYTES: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// An entry may use at most the stripe's budget divided by this number.
 const ENTRY_BUDGET_DIVISOR: usize = 8;
-/// The elements of collections may use the cache's budget divided by this number.
-const ELEMENTS_BUDGET_DIVISOR: usize = 2;
-
-/// The stripes' budgets are adjusted in steps of the cache's budget divided by this number. They always keep
-/// [`BUDGET_STEPS_MIN`] steps.
-const BUDGET_STEPS: usize = 64;
-const BUDGET_STEPS_MIN: usize = 8;
 
 /// The size of the Bloom filter is the cache's budget divided by this number.
 const KEY_FILTER_DIVISOR: usize = 32;
@@ -98,8 +93,10 @@ pub(crate) struct RowCache {
     /// Total bytes of elements in all stripes.
     elements_bytes: AtomicUsize,
     bytes_max: usize,
-    /// The part of the budget that collections use, in [`BUDGET_STEPS`].
-    lent_steps: AtomicUsize,
+    /// The current limit on `elements_bytes`.
+    elements_bytes_max: AtomicUsize,
+    /// The sum of the stripes' `lent_bytes`.
+    lent_bytes: AtomicUsize,
 }
 
 /// The state of the cache when a row's commit began.
@@ -135,7 +132,7 @@ struct Stripe {
     bytes: usize,
     /// The stripe's share of the cache's budget.
     bytes_max: usize,
-    /// The part of `bytes_max` that collections use instead.
+    /// The part of `bytes_max` that collections or the rest of the process use instead.
     lent_bytes: usize,
     /// See [`RowCache::new`].
     collection_bytes_max: usize,
@@ -165,7 +162,8 @@ impl RowCache {
             absent_lookups: AtomicU64::default(),
             elements_bytes: AtomicUsize::default(),
             bytes_max,
-            lent_steps: AtomicUsize::default(),
+            elements_bytes_max: AtomicUsize::new(bytes_max / ELEMENTS_BUDGET_DIVISOR),
+            lent_bytes: AtomicUsize::default(),
         }
     }
 
@@ -346,44 +344,6 @@ impl RowCache {
         let mut stripe = self.stripes[location.stripe].lock();
         self.groups[location.group].rows_finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, key));
-    }
-
-    /// Deducts the elements of the cached collections and `other_bytes` from the budget of the stripes, and evicts
-    /// entries accordingly. Call it several times per second.
-    pub(crate) fn share_budget_with(&self, other_bytes: usize) {
-        let used_bytes = self.elements_bytes.load(Ordering::Relaxed).saturating_add(other_bytes);
-        let lent_steps =
-            used_bytes.div_ceil((self.bytes_max / BUDGET_STEPS).max(1)).min(BUDGET_STEPS - BUDGET_STEPS_MIN);
-        if self.lent_steps.swap(lent_steps, Ordering::Relaxed) == lent_steps {
-            return;
-        }
-        for stripe in &self.stripes {
-            self.with_element_accounting(&mut stripe.lock(), |stripe| {
-                stripe.lent_bytes = stripe.bytes_max / BUDGET_STEPS * lent_steps;
-                stripe.evict();
-            });
-        }
-    }
-
-    /// Runs `work` on a stripe and updates the cache's total size of elements. If the total exceeds its
-    /// budget and this stripe holds more than an equal share of that budget, evicts the stripe's collections
-    /// that were not used recently.
-    fn with_element_accounting<R>(&self, stripe: &mut Stripe, work: impl FnOnce(&mut Stripe) -> R) -> R {
-        let before = stripe.elements_bytes;
-        let result = work(stripe);
-        if before == 0 && stripe.elements_bytes == 0 {
-            return result;
-        }
-        let total =
-            self.elements_bytes.fetch_add(stripe.elements_bytes.wrapping_sub(before), Ordering::Relaxed);
-        let total = total.wrapping_add(stripe.elements_bytes.wrapping_sub(before));
-        let elements_bytes_max = self.bytes_max / ELEMENTS_BUDGET_DIVISOR;
-        if total > elements_bytes_max && stripe.elements_bytes > elements_bytes_max / STRIPES {
-            let before = stripe.elements_bytes;
-            stripe.evict_collections();
-            self.elements_bytes.fetch_sub(before - stripe.elements_bytes, Ordering::Relaxed);
-        }
-        result
     }
 
     /// Returns, in this order: the number of hits, the number of lookups of keys known to be absent, the

@@ -128,6 +128,9 @@ pub(crate) trait Engine: Send + Sync {
     /// Only resources that have not been used since the previous call are released.
     fn release_idle(&self);
 
+    /// Adapts the compactions to the reads and writes since the previous call.
+    fn adapt_compactions(&self) {}
+
     /// Verifies that encoded batches and the engine use the same ID for each column family. Called before the
     /// first write.
     fn check_family_ids(&self) -> Result<(), StorageError> {

@@ -416,11 +416,11 @@ impl Store {
         self.engine.sync().map_err(|error| self.handle_write_error(&error))
     }
 
-    /// Call this about once per second. Releases files and memory that the engine keeps for reads but has not
-    /// used lately, and checks the free space. While fewer than `reserve` bytes are free, the store counts as
+    /// Call this about once per second. Adapts the compactions to the ratio of reads to
+    /// writes, and checks the free space. While fewer than `reserve` bytes are free, the store counts as
     /// [full](Store::is_full). If `reserve` is 0, a tenth of the disk is reserved, but at most 2 GiB.
     pub fn maintain(&self, reserve: u64) {
-        self.engine.release_idle();
+        self.engine.adapt_compactions();
         let disk_stats = self.space.update(self.engine.disk_space(), Some(reserve));
         // Resume writes even if less than `reserve` is free, because deleting keys requires writes.
         let has_rejected_writes = self.space.is_out_of_space() || self.has_rejected_rows();

@@ -5,11 +5,13 @@ use crate::support::{Client, Node, Reply};
 /// The default value of the `memory` setting in a container with 512 MB of memory. The setting limits the
 /// total size of the caches and memtables.
 const MEMORY_SETTING: &str = "192mb";
-/// The most resident memory that the node may use: the container's 512 MB, minus the memory that the kernel
-/// needs on behalf of the process.
-const RESIDENT_BYTES_MAX: u64 = 448 << 20;
+/// The most resident memory that the node may use: 1.25 times the setting, plus 64 MB.
+const RESIDENT_BYTES_MAX: u64 = 304 << 20;
 const KEYS: u64 = 400_000;
 const KEYS_PER_PIPELINE: u64 = 2_000;
+
+/// Produces the command with a given number.
+type CommandLine = fn(u64) -> String;
 
 /// A value of 500 bytes that compresses poorly and is different for each key.
 fn value(key: u64) -> String {
@@ -59,4 +61,27 @@ fn a_node_fits_in_a_small_container_regardless_of_data_size() {
     assert_values(&mut client, KEYS, 4);
     let peak: u64 = client.info("memory", "used_memory_peak").parse().unwrap();
     assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MB", peak >> 20);
+}
+
+/// Each kind of record uses other size classes of the allocator, so it cannot reuse the memory of the previous kind.
+#[test]
+fn resident_memory_stays_bounded_while_the_kind_of_records_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "mixed");
+    node.start(&["--memory", MEMORY_SETTING]);
+    let mut client = node.client_when_ready();
+    let phases: [(u64, CommandLine); 4] = [
+        (800_000, |index| format!("SET string:{index} {index:050}")),
+        (200_000, |index| format!("HSET hash:{index} a 1 b 2 c 3 d 4 e 5")),
+        (200_000, |index| format!("ZADD set:{} {index} a{index} 1 b{index} 2 c{index}", index % 2_000)),
+        (20_000, |index| format!("SET long:{index} {}", value(index).repeat(20))),
+    ];
+    for (count, command) in phases {
+        for first in (0..count).step_by(200) {
+            let replies = client.pipeline(&Vec::from_iter((first..first + 200).map(command)));
+            assert!(!replies.iter().any(|reply| matches!(reply, Reply::Error(_))), "{replies:?}");
+        }
+        let peak: u64 = client.info("memory", "used_memory_peak").parse().unwrap();
+        assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MB after {:.20}", peak >> 20, command(0));
+    }
 }

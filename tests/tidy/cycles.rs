@@ -49,7 +49,7 @@ const ACYCLIC_CRATES: &[&str] = &["src", "commands/src", "executor/src"];
 /// module in a later layer.
 const ORDER: &[&[&str]] = &[
     &["config"],
-    &["error", "files", "identity", "logging", "net", "tls"],
+    &["error", "files", "identity", "logging", "net", "process", "tls"],
     &["peer"],
     &["worker"],
     &["control"],

@@ -7,7 +7,6 @@
 
 mod durations;
 pub mod latency;
-pub mod process;
 pub mod rates;
 
 use std::cell::Cell;

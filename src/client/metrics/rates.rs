@@ -7,8 +7,8 @@ use gyre_commands::{ServerCommand, table};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::client::metrics::process::ProcessStats;
 use crate::client::metrics::{CommandStats, DurationHistogram, Metrics};
+use crate::process::ProcessStats;
 
 /// Rates are computed from two samples of the counters: one for the current report, and one that was taken
 /// for the previous report. The time between the two is the *window*. If the previous sample is younger than

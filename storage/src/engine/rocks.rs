@@ -6,6 +6,7 @@ mod flush_watchdog;
 mod iterator_pool;
 mod manifest;
 mod memtable;
+mod read_mode;
 mod salvage;
 mod saved_state;
 mod swap;
@@ -71,6 +72,7 @@ pub(crate) struct RocksEngine {
     has_unsynced_writes: AtomicBool,
     dir: PathBuf,
     tuning: tuning::Tuning,
+    read_write_mix: read_mode::ReadWriteMix,
     corruption_stats: Mutex<CorruptionStats>,
     /// Held during long operations (manual compaction, checkpoint, salvage) to prevent the database from
     /// being reopened. Compactions and checkpoints share it. This lock does not block reads.
@@ -128,6 +130,7 @@ impl RocksEngine {
             has_unsynced_writes: AtomicBool::default(),
             dir,
             tuning,
+            read_write_mix: read_mode::ReadWriteMix::default(),
             corruption_stats: Mutex::default(),
             maintenance_lock: RwLock::default(),
             unsynced_write_options: WriteOptions::default(),
@@ -150,6 +153,7 @@ impl RocksEngine {
 
     fn close(&self, locked_db: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) {
         self.drop_pooled_iterators();
+        self.read_write_mix.reset();
         **locked_db = None;
     }
 
@@ -293,6 +297,7 @@ fn int_property(db: &DB, name: &rocksdb::properties::PropName) -> u64 {
 
 impl Engine for RocksEngine {
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
+        self.read_write_mix.record_write(batch.len());
         self.retry_after_reopen(|| self.try_write(batch, sync))
     }
 
@@ -318,6 +323,7 @@ impl Engine for RocksEngine {
         visit: &mut Visitor<'_>,
     ) -> Result<WalkResult, StorageError> {
         let db = self.database()?;
+        self.read_write_mix.record_read();
         let mut walk = |iterator: &mut DBRawIterator<'_>| self.walk_prefix(iterator, key_prefix, visit);
         match tier {
             Tier::Memory => self.memory_iterators.with_iterator(&db, walk),
@@ -381,6 +387,16 @@ impl Engine for RocksEngine {
         }
         self.close(&mut locked_db);
         self.reopen(&mut locked_db)
+    }
+
+    fn adapt_compactions(&self) {
+        let Ok(db) = self.database() else { return };
+        if !self.is_read_only.load(Ordering::Acquire)
+            && let Some(do_reads_dominate) = self.read_write_mix.take_change()
+        {
+            // The option takes effect even if RocksDB fails to persist it, and Gyre never reads persisted options.
+            let _ = tuning::Tuning::apply_read_mode(&db, do_reads_dominate);
+        }
     }
 
     fn release_idle(&self) {

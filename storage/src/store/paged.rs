@@ -187,7 +187,7 @@ impl Store {
         may_wait: bool,
     ) -> Result<Option<Record>, StorageError> {
         let element_count = match key.projection {
-            Projection::Whole => {
+            Projection::Whole | Projection::WholeUnlessPaged | Projection::Delta(_) => {
                 collection.demand.record_whole_read();
                 0
             }
@@ -245,12 +245,20 @@ impl Store {
         })
     }
 
+    /// Gives the row cache the memory that paged collections do not use, less `pressure_percent` of its configured
+    /// size, and releases the memtables and files that idle iterators hold. Call it several times per second.
+    pub fn balance_memory(&self, pressure_percent: usize) {
+        self.engine.release_idle();
+        let paged_bytes = usize::try_from(self.paged.stats().memory_bytes).unwrap_or(usize::MAX);
+        self.cache.resize(paged_bytes, pressure_percent);
+    }
+
     /// Does a bounded amount of background work for paged collections: builds their trees, writes checkpoints,
-    /// deletes unused pages, and gives the row cache the memory that they do not use. Call it about ten times per
+    /// and deletes unused pages. Call it about ten times per
     /// second, and again at once if it returns `true`. May block.
     pub fn maintain_pages(&self) -> Result<bool, StorageError> {
         let mut maintenance = self.page_maintenance.lock();
-        self.cache.share_budget_with(usize::try_from(self.paged.stats().memory_bytes).unwrap_or(usize::MAX));
+
         let deleted_count = self.with_disk(|disk| self.paged.collect_garbage(disk))?;
         maintenance.unflushed_deletions += deleted_count;
         maintenance.idle_calls =

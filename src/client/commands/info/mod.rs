@@ -21,10 +21,10 @@ use text::{InfoText, format_ratio};
 use crate::client::commands::{cluster, gyre};
 use crate::client::context::SyncCommandContext;
 use crate::client::metrics::CommandStats;
-use crate::client::metrics::process::ProcessStats;
 use crate::client::state::CommandContext;
 use crate::client::{REDIS_VERSION, health};
 use crate::config::{ClientMode, Config};
+use crate::process::ProcessStats;
 
 /// How long `INFO` waits for the key counts. Counting is normally fast, but can be slow shortly after a node
 /// has started.

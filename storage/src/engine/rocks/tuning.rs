@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, CompactionDecision, DBCompressionType, DBRecoveryMode,
+    BlockBasedIndexType, BlockBasedOptions, Cache, CompactionDecision, DB, DBCompressionType, DBRecoveryMode,
     Options, SliceTransform,
 };
 
@@ -22,8 +22,8 @@ use crate::superseded::SupersededFilter;
 /// measurement with only 10 bits per key, one in fifteen `INCR` commands on a nonexistent key caused such a
 /// disk read.
 const BLOOM_BITS_PER_KEY: f64 = 15.0;
-/// Memtable size for the column families other than that of the rows.
-const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
+/// Maximum memtable size for the column families other than that of the rows.
+const SMALL_MEMTABLE_BYTES_MAX: usize = 4 << 20;
 /// The key of a dirty mark begins with the number of a segment of the ring, which has this many bits.
 const DIRTY_MARK_BITS: u32 = 18;
 /// The write buffer for rows ([`StoreOptions::memtable_bytes`]) is split into at most this many small
@@ -49,7 +49,7 @@ const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
 /// An SST file of pages or of the change index is compacted if at least this fraction of its entries are deletions.
 const DERIVED_DELETIONS_RATIO: f64 = 0.7;
-
+/// A read that misses the caches copies, verifies and decompresses one block.
 const BLOCK_BYTES: usize = 8 << 10;
 
 /// About the size of one page, so that a lookup decompresses little else.
@@ -89,11 +89,23 @@ impl Tuning {
         match name {
             _ if name == Family::Rows.name() => self.row_family_options(),
             _ if name == Family::Expiry.name() => self.expiry_family_options(),
-            _ if name == Family::Dirty.name() => self.common_options(SMALL_MEMTABLE_BYTES, DIRTY_MARK_BITS),
+            _ if name == Family::Dirty.name() => {
+                self.common_options(self.small_memtable_bytes(), DIRTY_MARK_BITS)
+            }
             _ if name == Family::Pages.name() => self.page_family_options(),
             _ if name == Family::ChangeIndex.name() => self.change_index_options(),
-            _ => self.common_options(SMALL_MEMTABLE_BYTES, u32::BITS),
+            _ => self.common_options(self.small_memtable_bytes(), u32::BITS),
         }
+    }
+
+    /// Selects when level 0 of the rows is compacted. See [`read_mode`](super::read_mode).
+    pub(super) fn apply_read_mode(db: &DB, do_reads_dominate: bool) -> Result<(), rocksdb::Error> {
+        let file_count = if do_reads_dominate { 1 } else { LEVEL0_FILE_LIMITS[0] };
+        db.set_options(&[("level0_file_num_compaction_trigger", &file_count.to_string())])
+    }
+
+    fn small_memtable_bytes(&self) -> usize {
+        (self.memtable_bytes / 4).clamp(ROW_MEMTABLE_BYTES_MIN, SMALL_MEMTABLE_BYTES_MAX)
     }
 
     fn row_family_options(&self) -> Options {
@@ -124,7 +136,7 @@ impl Tuning {
     /// Every pass of the expiry sweeper must skip the deleted entries until they are compacted, so files with
     /// a high proportion of deletions are compacted early.
     fn expiry_family_options(&self) -> Options {
-        let mut options = self.common_options(SMALL_MEMTABLE_BYTES, u32::BITS);
+        let mut options = self.common_options(self.small_memtable_bytes(), u32::BITS);
         options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
         options
     }
@@ -141,7 +153,10 @@ impl Tuning {
 
     /// The change index is appended to, and its entries are deleted soon afterward.
     fn change_index_options(&self) -> Options {
-        let mut options = self.with_common_options(Options::default(), SMALL_MEMTABLE_BYTES, false);
+        let mut options = self.with_common_options(Options::default(), self.small_memtable_bytes(), false);
+        // Its entries consist mostly of hashes.
+        options.set_compression_type(DBCompressionType::None);
+        options.set_bottommost_compression_type(DBCompressionType::None);
         options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
         options.add_compact_on_deletion_collector_factory(0, 0, DERIVED_DELETIONS_RATIO);
         options

@@ -40,6 +40,11 @@ impl ProcessStats {
     }
 }
 
+/// Like [`ProcessStats::resident_bytes`], without reading the other statistics.
+pub fn resident_bytes() -> u64 {
+    kib_field(&fs::read_to_string("/proc/self/status").unwrap_or_default(), "VmRSS:")
+}
+
 /// The value of the field `name` in bytes, from a `text` whose lines have the form `name  number kB`.
 fn kib_field(text: &str, name: &str) -> u64 {
     let value = text.lines().find_map(|line| line.strip_prefix(name));
