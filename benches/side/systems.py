@@ -256,7 +256,7 @@ def expect_oks(connection, count):
     expected = b"+OK\r\n" * count
     received = b""
     while len(received) < len(expected):
-        chunk = connection.recv(65536)
+        chunk = connection.recv(len(expected) - len(received))
         if not chunk:
             raise RuntimeError("the server closed the connection while keys were being loaded")
         received += chunk
