@@ -20,6 +20,8 @@ enum ProjectionBuf {
     Whole,
     WholeIfReady,
     Elements(Box<[u8]>),
+    WholeUnlessPaged,
+    Delta(Box<[u8]>),
 }
 
 #[derive(Clone, Debug)]
@@ -47,6 +49,8 @@ impl KeyBuf {
         };
         let projection = match key.projection {
             Projection::Whole => ProjectionBuf::Whole,
+            Projection::WholeUnlessPaged => ProjectionBuf::WholeUnlessPaged,
+            Projection::Delta(cursor) => ProjectionBuf::Delta(cursor.into()),
             Projection::WholeIfReady => ProjectionBuf::WholeIfReady,
             Projection::Elements(element_ids) => ProjectionBuf::Elements(element_ids.into()),
         };
@@ -68,6 +72,8 @@ impl KeyBuf {
         };
         let projection = match &self.projection {
             ProjectionBuf::Whole => Projection::Whole,
+            ProjectionBuf::WholeUnlessPaged => Projection::WholeUnlessPaged,
+            ProjectionBuf::Delta(cursor) => Projection::Delta(cursor),
             ProjectionBuf::WholeIfReady => Projection::WholeIfReady,
             ProjectionBuf::Elements(element_ids) => Projection::Elements(element_ids),
         };

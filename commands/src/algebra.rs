@@ -145,12 +145,12 @@ fn sdiffstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandEr
 }
 
 /// A result that replies with `members`, and stores nothing.
-fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
+fn reply_with(members: impl Iterator<Item = Element>) -> MultiKeyResult {
     MultiKeyResult::reply_only(Reply::Set(members.map(|member| Reply::bulk(member.name())).collect()))
 }
 
 /// A result that stores `members` as a set at the destination key, and replies with the size of that set.
-fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
+fn store_as_set(members: impl Iterator<Item = Element>) -> MultiKeyResult {
     MultiKeyResult::store_and_count(
         ElementKind::Set,
         members.map(|member| (member.name().to_vec(), Vec::new())),
@@ -184,16 +184,16 @@ impl<'a> SourceKey<'a> {
     /// This source's element that has the same name as `element`, if any. `element` may come from another
     /// kind of collection: the lookup uses `element.id.raw`, which is a hash of the element's name and does
     /// not depend on the kind.
-    pub(crate) fn get(self, element: &Element) -> Option<&'a Element> {
-        self.key.get_by_id(ElementId { kind: self.kind, raw: element.id.raw })
+    pub(crate) fn get(self, element: &Element) -> Option<Element> {
+        self.key.with_element(ElementId { kind: self.kind, raw: element.id.raw }, Element::clone)
     }
 
     pub(crate) fn len(self) -> usize {
         self.key.len(self.kind)
     }
 
-    pub(crate) fn iter(self) -> impl Iterator<Item = &'a Element> {
-        self.key.iter(self.kind, 0)
+    pub(crate) fn iter(self) -> impl Iterator<Item = Element> {
+        self.key.scan_all(self.kind)
     }
 }
 
@@ -203,29 +203,30 @@ fn set_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CommandError> {
 }
 
 /// The intersection: elements whose names are in all sources.
-pub(crate) fn intersect<'a>(sources: &[SourceKey<'a>]) -> impl Iterator<Item = &'a Element> {
+pub(crate) fn intersect(sources: &[SourceKey<'_>]) -> impl Iterator<Item = Element> {
     let smallest_source = sources.iter().min_by_key(|source| source.len()).copied();
     let elements = smallest_source.into_iter().flat_map(SourceKey::iter);
     elements.filter(|element| sources.iter().all(|source| source.get(element).is_some()))
 }
 
 /// The union: one element for each name in any source.
-fn union<'a>(sources: &[SourceKey<'a>]) -> impl Iterator<Item = &'a Element> {
-    let mut elements: Vec<&Element> = sources.iter().copied().flat_map(SourceKey::iter).collect();
+fn union(sources: &[SourceKey<'_>]) -> impl Iterator<Item = Element> {
+    let mut elements: Vec<Element> = sources.iter().copied().flat_map(SourceKey::iter).collect();
     elements.sort_by_key(|element| element.id.raw);
     elements.dedup_by_key(|element| element.id.raw);
     elements.into_iter()
 }
 
 /// The difference: elements of the first source whose names are in no other source.
-pub(crate) fn diff<'a>(sources: &[SourceKey<'a>]) -> impl Iterator<Item = &'a Element> {
+pub(crate) fn diff(sources: &[SourceKey<'_>]) -> impl Iterator<Item = Element> {
     let first_source = sources.first().copied();
     // Looking up every element of the first source in every other source would take O(elements × sources)
     // time. The sources that are smaller than the first are therefore merged into one set, `excluded_ids`,
-    // which needs only one lookup per element.
-    let is_smaller =
-        |source: &SourceKey<'_>| first_source.is_some_and(|first_source| source.len() < first_source.len());
-    let (smaller_sources, larger_sources): (Vec<SourceKey<'a>>, Vec<SourceKey<'a>>) =
+    // which needs only one lookup per element. A paged source is not merged, because it may not fit in memory.
+    let is_smaller = |source: &SourceKey<'_>| {
+        first_source.is_some_and(|first_source| source.len() < first_source.len() && !source.key.is_paged())
+    };
+    let (smaller_sources, larger_sources): (Vec<_>, Vec<_>) =
         sources.iter().skip(1).copied().partition(is_smaller);
     let excluded_ids: BTreeSet<u128> =
         smaller_sources.into_iter().flat_map(SourceKey::iter).map(|element| element.id.raw).collect();

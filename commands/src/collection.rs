@@ -11,6 +11,7 @@ use crate::args::is_keyword;
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::operation::{RmwReply, put_command};
+use crate::range_reply::RangeReply;
 
 /// The handler of a command on a single collection. `args` are normally the arguments after the key.
 ///
@@ -39,7 +40,32 @@ impl CollectionCommand {
     pub(crate) const fn adding_data(self) -> Self {
         Self { may_add_data: true, ..self }
     }
+
+    /// Runs the command, which must be read-only, on `view`. Does not build a long reply.
+    ///
+    /// # Errors
+    /// The error of the command.
+    pub fn query(&self, mut view: KeyView, args: &[&[u8]]) -> Result<QueryReply, CommandError> {
+        view.defers_long_reply = true;
+        let result = (self.run)(&mut view, args);
+        view.long_reply.map_or(result.map(QueryReply::Whole), |reply| Ok(QueryReply::Long(reply)))
+    }
 }
+
+/// The reply of a read-only command on a collection.
+#[derive(Debug)]
+pub enum QueryReply {
+    Whole(Reply),
+    /// The reply has yet to be produced, because it may not fit in memory.
+    Long(Box<RangeReply>),
+}
+
+/// The internal command `gyre.defer`, which precedes a read that is sent to the primary. That read then fails with
+/// [`CommandError::LongReply`] instead of building a long reply.
+pub(crate) const DEFER: CollectionCommand = CollectionCommand::internal("gyre.defer", |key, _| {
+    key.defers_long_reply = true;
+    Ok(Reply::Ok)
+});
 
 /// The internal command `gyre.seed`, which precedes a read such as `SRANDMEMBER` that is sent to the primary,
 /// and sets its random seed. The default seed of an unchanged key changes only once per millisecond, so
@@ -105,7 +131,7 @@ pub(crate) fn encode_command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Extracts the result of a single command from the primary's reply, ignoring a preceding [`SEED`].
+/// Extracts the result of a single command from the primary's reply, ignoring a preceding [`SEED`] or [`DEFER`].
 pub(crate) fn single_result(reply: RmwReply) -> CommandResult {
     let RmwReply::Replies(results) = reply else { return Err(CommandError::SYNTAX) };
     results.into_iter().next_back().ok_or(CommandError::SYNTAX)?

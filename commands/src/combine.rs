@@ -9,6 +9,7 @@ use gyre_storage::{ElementId, ElementKind, Record};
 
 use crate::algebra::{MEMBER_IDS, PROBE, parse_limit};
 use crate::collection::{CollectionCommand, encode_command, single_result};
+use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::key_view::KeyView;
@@ -40,7 +41,8 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
         let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
         check_repeated_sources(&records)?;
         if !records.distinct_records().iter().any(Record::is_summary) {
-            (command.run)(&Vec::from_iter(records.iter().map(|record| collection_of(record, cx))), &argv)?
+            let views = Vec::from_iter(records.iter().map(|record| collection_of(record, cx)));
+            read_pages(cx, &argv, move |args| (command.run)(&views, args)).await?
         } else if !cx.is_in_transaction() {
             // At least one source is large and remote, so only its summary was read. Run as a transaction,
             // which the executor moves to a node that stores such a source.
@@ -56,7 +58,8 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
                 let limit = parse_limit(argv.get(keys.sources.end..).unwrap_or_default())?;
                 return count_intersection(cx, sources, &records, limit).await.map(Reply::count);
             }
-            (command.run)(&semi_join(cx, command.scan, sources, &records, &footprint).await?, &argv)?
+            let views = semi_join(cx, command.scan, sources, &records, &footprint).await?;
+            read_pages(cx, &argv, move |args| (command.run)(&views, args)).await?
         }
     };
     let destination = keys.destination.and_then(|index| argv.get(index).copied());
@@ -123,7 +126,7 @@ async fn semi_join(
         }
         let mut view = collection_of(record, cx);
         for start in (0..len(outer_record)).step_by(PROBE_MEMBERS_MAX) {
-            let members = outer.iter(kind_of(outer_record), start).take(PROBE_MEMBERS_MAX);
+            let members = outer.scan(kind_of(outer_record), start..start + PROBE_MEMBERS_MAX);
             let ids = Vec::from_iter(members.clone().flat_map(|member| member.id.raw.to_le_bytes()));
             let reply = query_primary(cx, PROBE, key, &[&ids]).await?;
             footprint.add_values(cx, reply.memory_bytes())?;

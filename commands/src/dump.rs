@@ -14,16 +14,17 @@ pub fn to_rdb(key: &KeyView) -> Option<Value> {
     let has_elements_of = |kind: ElementKind| key.len(kind) > 0;
     Some(match () {
         () if has_elements_of(ElementKind::Hash) => {
-            Value::Hash(key.iter(ElementKind::Hash, 0).map(|field| (name(field), value(field))).collect())
+            Value::Hash(key.scan_all(ElementKind::Hash).map(|field| (name(&field), value(&field))).collect())
         }
         () if has_elements_of(ElementKind::Set) => {
-            Value::Set(key.iter(ElementKind::Set, 0).map(name).collect())
+            Value::Set(key.scan_all(ElementKind::Set).map(|member| name(&member)).collect())
         }
         () if has_elements_of(ElementKind::SortedSet) => {
-            Value::SortedSet(key.members_from_rank(0).map(|member| (name(member), member.score())).collect())
+            let members = key.elements().scan_by_score(0..usize::MAX);
+            Value::SortedSet(members.map(|member| (name(&member), member.score())).collect())
         }
         () if has_elements_of(ElementKind::List) => {
-            Value::List(key.iter(ElementKind::List, 0).map(value).collect())
+            Value::List(key.scan_all(ElementKind::List).map(|element| value(&element)).collect())
         }
         () if has_elements_of(ElementKind::Stream) => Value::Stream(stream::to_rdb(key)),
         () => return None,

@@ -1,14 +1,14 @@
 //! The services that a data command (one that reads or writes keys) needs from the server or the simulation:
 //! time, randomness, limits, transactions and blocking. The `Keyspace` trait adds access to the keys.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
-use gyre_storage::{ElementKind, KeyRef, UnixMillis};
+use gyre_storage::{ElementKind, KeyRef, UnixMillis, with_cached_pages, with_page_reads};
 
-use crate::error::{CommandError, CommandResult};
+use crate::error::CommandError;
 
 /// One attempt to serve a blocking command. Its result is `None` if there is nothing to read yet.
 pub type TryServeFuture<'a> = LocalBoxFuture<'a, Result<Option<Reply>, CommandError>>;
@@ -109,7 +109,38 @@ pub trait Environment {
     }
 
     /// Runs a long computation, on another thread if possible.
-    fn offload(&self, compute: Box<dyn FnOnce() -> Reply + Send>) -> LocalBoxFuture<'_, CommandResult> {
-        Box::pin(async { Ok(compute()) })
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async { work() })
     }
+}
+
+/// Runs `work`, which may take long or read pages from disk, without making other clients wait.
+///
+/// # Errors
+/// The error of `work`. Also fails if a page is unreadable, which aborts the transaction of `cx`, or if the server is
+/// stopping.
+pub async fn offload<T: Send + 'static>(
+    cx: &dyn Environment,
+    work: impl FnOnce() -> Result<T, CommandError> + Send + 'static,
+) -> Result<T, CommandError> {
+    let (sender, receiver) = mpsc::sync_channel(1);
+    cx.run_blocking(Box::new(move || drop(sender.send(with_page_reads(work))))).await;
+    let result = receiver.try_recv().map_err(|_| CommandError::text("ERR the server is stopping"))?;
+    result.map_err(CommandError::from).inspect_err(|error| cx.abort_transaction(error))?
+}
+
+/// Runs `read` at once if the pages that it needs are in memory, and [offloads](offload) it otherwise.
+///
+/// # Errors
+/// The same as for [`offload`].
+pub async fn read_pages<T: Send + 'static>(
+    cx: &dyn Environment,
+    args: &[&[u8]],
+    read: impl Fn(&[&[u8]]) -> Result<T, CommandError> + Send + 'static,
+) -> Result<T, CommandError> {
+    if let Some(result) = with_cached_pages(|| read(args)) {
+        return result;
+    }
+    let args = Vec::from_iter(args.iter().map(|arg| arg.to_vec()));
+    Box::pin(offload(cx, move || read(&Vec::from_iter(args.iter().map(Vec::as_slice))))).await
 }

@@ -23,6 +23,9 @@ pub enum CommandError {
     /// the caller, which knows that name, replaces the error.
     #[error("ERR unknown subcommand or wrong number of arguments")]
     InvalidOptions,
+    /// The reply of a read is [long](crate::RangeReply), and the caller has asked to produce such a reply in pieces.
+    #[error("ERR internal error: the reply is too long to be produced at once")]
+    LongReply,
 }
 
 impl CommandError {

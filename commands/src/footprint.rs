@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 
 use gyre_protocol::{BudgetExhausted, Reservation, UNCOUNTED_BYTES};
-use gyre_storage::{KeyRef, Record};
+use gyre_storage::{Elements, KeyRef, Record};
 
 use crate::environment::Environment;
 use crate::error::CommandError;
@@ -83,6 +83,18 @@ impl Footprint {
     ) -> Result<Footprint, CommandError> {
         let footprint = Footprint::default();
         footprint.add_values(cx, value_bytes.saturating_sub(source_bytes))?;
+        Ok(footprint)
+    }
+
+    /// The footprint for copying all elements of `record` into memory, if it is paged. Such a
+    /// collection can be far larger than memory, so it must be counted before it is read.
+    ///
+    /// # Errors
+    /// The same as for [`Footprint::add_value`].
+    pub(crate) fn for_paged_copy(cx: &dyn Environment, record: &Record) -> Result<Footprint, CommandError> {
+        let footprint = Footprint::default();
+        let elements = record.elements().filter(|_| record.is_paged());
+        footprint.add_value(cx, elements.map_or(0, Elements::live_bytes))?;
         Ok(footprint)
     }
 

@@ -11,6 +11,7 @@ use crate::extended::Extended;
 use crate::key_view::KeyView;
 use crate::limits::check_repetitions;
 use crate::random::sample_reply;
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -166,21 +167,19 @@ fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `HKEYS key`.
 fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(Reply::Array(key.iter(KIND, 0).map(name_reply).collect()))
+    key.reply_with(key.scan_all(KIND), RangeFormat::Array(name_reply))
 }
 
 /// `HVALS key`.
 fn hvals(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(Reply::Array(key.iter(KIND, 0).map(value_reply).collect()))
+    key.reply_with(key.scan_all(KIND), RangeFormat::Array(value_reply))
 }
 
 /// `HGETALL key`.
 fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    let mut items = Vec::with_capacity(key.len(KIND));
-    items.extend(key.iter(KIND, 0).map(|field| (name_reply(field), value_reply(field))));
-    Ok(Reply::Map(items))
+    key.reply_with(key.scan_all(KIND), RangeFormat::Map(value_reply))
 }
 
 fn name_reply(field: &Element) -> Reply {

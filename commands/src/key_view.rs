@@ -5,6 +5,7 @@
 //! name. For a list element or a stream entry, it determines the element's place in the order.
 
 mod overlay;
+mod ranges;
 
 use std::collections::BTreeMap;
 
@@ -15,6 +16,7 @@ use gyre_storage::{
 };
 
 use crate::error::CommandError;
+use crate::range_reply::RangeReply;
 use crate::score;
 use overlay::Overlay;
 
@@ -30,8 +32,6 @@ const LIST_ID_TIME_SHIFT: u32 = 16;
 /// An element is inserted between two list elements only if their IDs differ by at least this much. In a
 /// smaller gap, two nodes that insert concurrently might choose the same ID.
 const ID_GAP_MIN: u128 = 1 << 32;
-/// Number of elements fetched at a time when iterating backward.
-const REVERSE_BLOCK_LEN: usize = 64;
 /// [`KeyView::random_element`] first draws from the key's original elements, and tries again if the drawn
 /// element has been removed. After this many attempts, it draws from a copy of the elements with the changes
 /// applied. That copy is the last resort because it is expensive to build.
@@ -92,6 +92,9 @@ pub struct KeyView {
     new_expiry: Option<Option<UnixMillis>>,
     /// See [`KeyView::touch`].
     is_touched: bool,
+    /// Whether a [long reply](RangeReply) fails with [`CommandError::LongReply`], and is kept in `long_reply`.
+    pub(crate) defers_long_reply: bool,
+    pub(crate) long_reply: Option<Box<RangeReply>>,
 }
 
 impl KeyView {
@@ -99,7 +102,16 @@ impl KeyView {
     /// key's record if the key holds a string.
     pub fn new(elements: Elements, string: Option<Record>, env: CommandEnv) -> KeyView {
         let (original_expiry, elements) = (elements.expiry(), Overlay::new(elements));
-        KeyView { elements, string, env, original_expiry, new_expiry: None, is_touched: false }
+        KeyView {
+            elements,
+            string,
+            env,
+            original_expiry,
+            new_expiry: None,
+            is_touched: false,
+            defers_long_reply: false,
+            long_reply: None,
+        }
     }
 
     /// Converts the changes to a [`Patch`], which is replicated as a unit and stored atomically. The patch is
@@ -281,19 +293,9 @@ impl KeyView {
 
     /// Iterates over the elements of `kind` in the order of their IDs, starting at `index`. For list elements
     /// and stream entries, that is the order that clients see. For other collections, it is arbitrary but
-    /// stable.
+    /// stable. For a range that may be long, use [`KeyView::scan`].
     pub fn iter(&self, kind: ElementKind, index: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.with_changes().iter(kind, index)
-    }
-
-    /// Like [`KeyView::iter`], but from the last element to the first.
-    pub fn iter_back(&self, kind: ElementKind) -> impl Iterator<Item = &Element> {
-        let length = self.len(kind);
-        (0..length.div_ceil(REVERSE_BLOCK_LEN)).rev().flat_map(move |block| {
-            let elements: Vec<&Element> =
-                self.iter(kind, block * REVERSE_BLOCK_LEN).take(REVERSE_BLOCK_LEN).collect();
-            elements.into_iter().rev()
-        })
     }
 
     /// The field or member named `name`.
@@ -363,7 +365,7 @@ impl KeyView {
 
     /// Removes the element with ID `id`. Returns whether it existed.
     pub fn remove_by_id(&mut self, id: ElementId) -> bool {
-        let existed = self.elements.get(id).is_some();
+        let existed = self.with_element(id, |_| ()).is_some();
         if existed {
             self.elements.put(id, None, true);
         }
@@ -405,8 +407,7 @@ impl KeyView {
 
     /// Removes all elements of `kind`.
     pub fn clear(&mut self, kind: ElementKind) {
-        let ids: Vec<ElementId> = self.iter(kind, 0).map(|element| element.id).collect();
-        ids.into_iter().for_each(|id| self.elements.put(id, None, true));
+        self.remove_scanned(self.scan_all(kind));
     }
 
     pub(crate) fn set_random_seed(&mut self, seed: u64) {

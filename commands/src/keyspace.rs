@@ -3,10 +3,10 @@
 
 use futures_util::future::LocalBoxFuture;
 use gyre_protocol::Reply;
-use gyre_storage::{ElementId, KeyRef, Record, UnixMillis, with_cached_pages, with_page_reads};
+use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
 
-use crate::collection::{CollectionCommand, ElementAccess, SEED, single_result};
-use crate::environment::Environment;
+use crate::collection::{CollectionCommand, DEFER, ElementAccess, QueryReply, SEED, single_result};
+use crate::environment::{Environment, offload, read_pages};
 use crate::error::{CommandError, CommandResult, Failure};
 use crate::footprint::Footprint;
 use crate::gather::gather;
@@ -90,41 +90,66 @@ pub trait Keyspace: Environment + Sized {
         Ok(())
     }
 
+    /// Whether the client receives the command's reply directly, so that [`Keyspace::stream_reply`] is available.
+    fn can_stream_reply(&self) -> bool {
+        false
+    }
+
+    /// Runs a read-only command whose reply is [long](crate::RangeReply), and sends that reply to the client in
+    /// pieces. Returns the part that remains to be sent.
+    async fn stream_reply(&self, _command: CollectionCommand, _key: &[u8], _args: &[&[u8]]) -> CommandResult {
+        Err(CommandError::LongReply)
+    }
+
     /// Runs the read-only `command` on the collection at `key`.
     async fn query(&self, command: CollectionCommand, key: &[u8], args: &[&[u8]]) -> CommandResult {
-        let record = match self.read_elements(key, || command.elements.named_ids(args)).await {
-            // Instead of fetching the collection, run the command on the primary, which loads it if
-            // necessary.
+        let result = match self.read_elements(key, || command.elements.named_ids(args)).await {
             Err(CommandError::Cluster(Failure::LargeCollection)) => {
-                let commands = &mut Vec::new();
-                if let ElementAccess::Random = command.elements {
-                    put_command(
-                        commands,
-                        SEED.name.as_bytes(),
-                        [&self.random_seed().to_le_bytes()[..]].into_iter(),
-                    );
-                }
-                put_command(commands, command.name.as_bytes(), args.iter().copied());
-                let reply = self.read_on_primary(key, &Rmw::Collection { commands }).await?;
-                return single_result(reply);
+                query_primary(self, command, key, args).await
             }
-            result => result?,
+            record => query_record(self, command, record?, args).await,
         };
-        let (now, seed) = (self.now(), self.random_seed());
-        let run =
-            move |record: &Record, args: &[&[u8]]| (command.run)(&mut key_view(record, now, seed), args);
-        if let Some(result) = with_cached_pages(|| run(&record, args)) {
-            return result;
+        match result {
+            Err(CommandError::LongReply) => Box::pin(self.stream_reply(command, key, args)).await,
+            result => result,
         }
-        // Do not make other clients wait for the disk.
-        let args = Vec::from_iter(args.iter().map(|arg| arg.to_vec()));
-        let run_blocking = move || {
-            let result = with_page_reads(|| run(&record, &Vec::from_iter(args.iter().map(Vec::as_slice))));
-            result.unwrap_or(Err(CommandError::UNREADABLE_PAGE)).unwrap_or_else(Reply::from)
-        };
-        match self.offload(Box::new(run_blocking)).await? {
-            Reply::Error(text) => Err(CommandError::Text(text)),
-            reply => Ok(reply),
+    }
+}
+
+/// Runs the read-only `command` on the primary of `key`, so that the collection need not be fetched.
+async fn query_primary(
+    cx: &impl Keyspace,
+    command: CollectionCommand,
+    key: &[u8],
+    args: &[&[u8]],
+) -> CommandResult {
+    let commands = &mut Vec::new();
+    if let ElementAccess::Random = command.elements {
+        put_command(commands, SEED.name.as_bytes(), [&cx.random_seed().to_le_bytes()[..]].into_iter());
+    } else if matches!(command.elements, ElementAccess::Any) && cx.can_stream_reply() {
+        put_command(commands, DEFER.name.as_bytes(), std::iter::empty());
+    }
+    put_command(commands, command.name.as_bytes(), args.iter().copied());
+    single_result(cx.read_on_primary(key, &Rmw::Collection { commands }).await?)
+}
+
+/// Runs the read-only `command` on `record`. Builds a long reply only if it cannot be streamed and fits in the
+/// memory budget.
+async fn query_record(
+    cx: &impl Keyspace,
+    command: CollectionCommand,
+    record: Record,
+    args: &[&[u8]],
+) -> CommandResult {
+    let (now, seed) = (cx.now(), cx.random_seed());
+    match read_pages(cx, args, move |args| command.query(key_view(&record, now, seed), args)).await? {
+        QueryReply::Whole(reply) => Ok(reply),
+        QueryReply::Long(_) if cx.can_stream_reply() => Err(CommandError::LongReply),
+        QueryReply::Long(reply) => {
+            let (footprint, bytes_max) = (Footprint::default(), cx.memory_budget().bytes_max());
+            let (bytes, reply) = offload(cx, move || Ok((reply.memory_bytes(bytes_max), reply))).await?;
+            footprint.add_value(cx, bytes)?;
+            offload(cx, move || Ok(reply.into_reply())).await
         }
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn sample_reply(
 pub(crate) fn sample_distinct(key: &mut KeyView, kind: ElementKind, count: usize) -> Vec<Element> {
     let length = key.len(kind);
     if count >= length {
-        return key.iter(kind, 0).cloned().collect();
+        return key.scan_all(kind).collect();
     }
     if count == 1 {
         return key.random_element(kind).into_iter().collect();
@@ -72,7 +72,7 @@ pub(crate) fn sample_distinct(key: &mut KeyView, kind: ElementKind, count: usize
             indexes.insert(max_index);
         }
     }
-    indexes.into_iter().filter_map(|index| key.iter(kind, index).next().cloned()).collect()
+    indexes.into_iter().filter_map(|index| key.scan(kind, index..index + 1).next()).collect()
 }
 
 /// Samples `sample_size` elements with replacement. Returns no elements if the collection is empty. Fails if

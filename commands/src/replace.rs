@@ -105,14 +105,15 @@ pub(crate) async fn replace(
 
 /// The elements of `record`, in the form that [`replace`] takes.
 pub(crate) fn contents(record: &Record, kind: ElementKind) -> NewCollection {
-    if kind == ElementKind::Stream {
-        let stream_kinds = [ElementKind::Stream, ElementKind::StreamEntry].into_iter();
-        let elements = stream_kinds.flat_map(|kind| {
-            record.elements().into_iter().flat_map(move |record_elements| record_elements.iter(kind, 0))
-        });
-        return NewCollection { kind, elements: elements.map(stream::pack_element).collect() };
-    }
-    let elements = record.elements().into_iter().flat_map(|elements| elements.iter(kind, 0));
-    let elements = elements.map(|element| (element.name().to_vec(), element.value().to_vec()));
-    NewCollection { kind, elements: elements.collect() }
+    let scan =
+        |kind| record.elements().into_iter().flat_map(move |elements| elements.scan(kind, 0..usize::MAX));
+    let elements = if kind == ElementKind::Stream {
+        scan(kind)
+            .chain(scan(ElementKind::StreamEntry))
+            .map(|element| stream::pack_element(&element))
+            .collect()
+    } else {
+        scan(kind).map(|element| (element.name().to_vec(), element.value().to_vec())).collect()
+    };
+    NewCollection { kind, elements }
 }

@@ -231,6 +231,8 @@ fn run(bytes: &[u8], key_view: &mut KeyView, reply_bytes: &mut usize) -> RmwRepl
         *reply_bytes += reply.as_ref().map_or(0, Reply::memory_bytes);
         replies.push(reply);
     }
+    // The other RMWs of a group commit share the view.
+    key_view.defers_long_reply = false;
     RmwReply::Replies(replies)
 }
 

@@ -9,6 +9,7 @@ use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::random::{sample_distinct, sample_reply};
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::value::{collection_of, write};
@@ -98,7 +99,7 @@ fn scard(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
 /// `SMEMBERS key`.
 fn smembers(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(Reply::Set(key.iter(KIND, 0).map(name_reply).collect()))
+    key.reply_with(key.scan_all(KIND), RangeFormat::Set(name_reply))
 }
 
 /// `member` as a reply. A set member's string is stored as the name of its element.

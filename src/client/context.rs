@@ -29,7 +29,7 @@ use crate::client::registry::{AcceptedConnection, ClientEntry};
 use crate::client::settings::{AuthState, SessionSettings};
 use crate::client::shared::SharedState;
 use crate::client::state::{
-    Attempt, AttemptState, CommandContext, Connection, Connections, PendingMessage, Session,
+    Attempt, AttemptState, CommandContext, Connection, Connections, PendingMessage, ReplyPosition, Session,
 };
 use crate::client::{client_info, tracking};
 use crate::worker::Worker;
@@ -89,12 +89,21 @@ impl CommandContext {
             user: Cell::new(None),
             request_id: 0,
             needs_changed_keys: false,
+            reply_position: None,
         }
     }
 
     /// Sets the user that runs the command. `None` means that the command needs no authorization.
     pub fn with_user(self, user: Option<UserId>) -> CommandContext {
         CommandContext { user: Cell::new(user), ..self }
+    }
+
+    /// Lets the command with the number `sequence` of `session` send a long reply in pieces.
+    pub fn replying_to(self, session: &Session, sequence: u32) -> CommandContext {
+        CommandContext {
+            reply_position: Some(ReplyPosition { connection_index: session.index, sequence }),
+            ..self
+        }
     }
 
     /// A copy of this context with different consistency levels.
@@ -111,6 +120,7 @@ impl CommandContext {
     ) -> CommandContext {
         CommandContext {
             transaction: Some(attempt),
+            reply_position: None,
             is_in_multi,
             forwarded_by: request.forwarded_by.map(|forwarded_by| forwarded_by.node),
             request_id: request.id,

@@ -10,14 +10,14 @@ use gyre_commands::environment::{TryServe, TryServeFuture, Wait};
 use gyre_commands::footprint::Footprint;
 use gyre_commands::gather::gather;
 use gyre_commands::rmw::{Rmw, RmwReply, SetCondition};
-use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, Pair, table};
+use gyre_commands::{CollectionCommand, CommandError, CommandResult, Environment, Keyspace, Pair, table};
 use gyre_executor::Transaction;
 use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
 use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
 
 use crate::client::state::CommandContext;
 use crate::client::submit::submit_one;
-use crate::client::{blocking, notifications};
+use crate::client::{blocking, notifications, streaming};
 
 impl Environment for CommandContext {
     fn db(&self) -> u8 {
@@ -104,9 +104,8 @@ impl Environment for CommandContext {
         Box::pin(notifications::notify_misses(self, keys))
     }
 
-    fn offload(&self, compute: Box<dyn FnOnce() -> Reply + Send>) -> LocalBoxFuture<'_, CommandResult> {
-        let task = tokio::task::spawn_blocking(compute);
-        Box::pin(async { task.await.map_err(|_| CommandError::text("ERR the server is stopping")) })
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
     }
 }
 
@@ -151,6 +150,15 @@ impl Keyspace for CommandContext {
 
     async fn read_on_primary(&self, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         self.query_primary(KeyRef::new(self.db(), key), rmw).await
+    }
+
+    fn can_stream_reply(&self) -> bool {
+        self.reply_position.is_some()
+    }
+
+    async fn stream_reply(&self, command: CollectionCommand, key: &[u8], args: &[&[u8]]) -> CommandResult {
+        let position = self.reply_position.ok_or(CommandError::LongReply)?;
+        streaming::send_reply(self, position, streaming::Query { command, key, args }).await
     }
 
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {

@@ -44,6 +44,7 @@ mod environment;
 mod notifications;
 mod rpc;
 pub mod scripts;
+mod streaming;
 mod submit;
 
 // The handlers of server commands and RPCs.

@@ -8,6 +8,7 @@
 //! wake another client waits for earlier writes ([`Pipeline::may_signal`]).
 
 mod access;
+mod pieces;
 
 use std::collections::VecDeque;
 
@@ -136,6 +137,8 @@ pub struct Pipeline {
     is_over_budget: bool,
     /// See [`Pipeline::should_hold_output`].
     is_coalescing: bool,
+    /// Whether a reply is being sent in [pieces]. All other output waits in `queued_output`.
+    is_streaming: bool,
 }
 
 impl Pipeline {
@@ -153,6 +156,7 @@ impl Pipeline {
             memory,
             is_over_budget: false,
             is_coalescing: false,
+            is_streaming: false,
         }
     }
 
@@ -283,6 +287,9 @@ impl Pipeline {
     /// Copies the next chunk of output from `queued_output` to `out`. Returns whether more output remains in
     /// `queued_output`.
     pub fn refill_output(&mut self) -> bool {
+        if self.is_streaming {
+            return false;
+        }
         while self.out.len() < OUTPUT_CHUNK_BYTES
             && let Some((string, later_replies)) = self.queued_output.front_mut()
         {

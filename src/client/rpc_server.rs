@@ -18,7 +18,7 @@ use crate::client::rpc::{
 };
 use crate::client::scripts::ScriptRequest;
 use crate::client::state::Connections;
-use crate::client::{monitoring, notifications};
+use crate::client::{monitoring, notifications, streaming};
 use crate::worker::Worker;
 use crate::worker::wait_queues::WaitCondition;
 
@@ -86,6 +86,10 @@ async fn serve(worker: &Rc<Worker>, connections: &Rc<Connections>, args: Args<'_
             let query = HiddenRowQuery { after: Hlc(number(3)?), ignores_deletions: byte(4)? != 0 };
             let has_row = has_local_hidden_row(node, byte(2)?, args.arg(1).to_vec(), query);
             reply.extend(has_row.await.then_some(1));
+        }
+        streaming::READ_RANGE => {
+            reply = Box::pin(streaming::serve(worker, &shared.reply_cursors, &Vec::from_iter(args.iter())))
+                .await?;
         }
         monitoring::MONITORING_RPC => {
             reply = Box::pin(monitoring::handle_request(worker, connections, args)).await;

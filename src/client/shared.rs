@@ -5,6 +5,7 @@ pub mod deliveries;
 pub mod monitors;
 pub mod queued_subscriptions;
 pub mod read_ahead;
+pub mod reply_cursors;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,6 +27,7 @@ use crate::client::shared::deliveries::DeliveryQueues;
 use crate::client::shared::monitors::Monitors;
 use crate::client::shared::queued_subscriptions::QueuedSubscriptions;
 use crate::client::shared::read_ahead::ReadAheadCache;
+use crate::client::shared::reply_cursors::ReplyCursors;
 use crate::client::slowlog::SlowLog;
 use crate::worker::clients::ClientPermits;
 
@@ -67,6 +69,7 @@ pub struct SharedState {
     /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
+    pub reply_cursors: ReplyCursors,
     /// The keys that running transaction batches have claimed.
     pub key_latches: Arc<KeyLatches>,
     /// The transactions that this node has forwarded, and is waiting for.
@@ -106,6 +109,7 @@ impl SharedState {
             queued_subscriptions: QueuedSubscriptions::default(),
             delivery_queues: DeliveryQueues::new(worker_count),
             scripts: Scripts::default(),
+            reply_cursors: ReplyCursors::default(),
             key_latches: Arc::default(),
             awaited_transactions: Arc::default(),
         }

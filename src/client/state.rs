@@ -352,6 +352,16 @@ pub struct CommandContext {
     pub(super) request_id: u64,
     /// Whether the transaction collects the keys that it changes, to invalidate client-side caches.
     pub(super) needs_changed_keys: bool,
+    /// Set if the command may send its reply in pieces.
+    pub(super) reply_position: Option<ReplyPosition>,
+}
+
+/// Where the reply of a command in flight belongs.
+#[derive(Clone, Copy)]
+pub struct ReplyPosition {
+    pub(super) connection_index: u32,
+    /// The command's sequence number on that connection.
+    pub(super) sequence: u32,
 }
 
 /// The side effects that a command accumulates. All copies of the command's context share one instance.

@@ -220,9 +220,24 @@ impl AsRef<[u8]> for SharedValue {
 /// arrived.
 pub fn full_record_request_link(completion: CompletionTag) -> Option<LinkId> {
     match completion {
-        CompletionTag::Peer { link, reply_kind: PeerReplyKind::Found, .. } => Some(link),
+        CompletionTag::Peer {
+            link,
+            reply_kind: PeerReplyKind::Found | PeerReplyKind::FoundUnlessPaged,
+            ..
+        } => Some(link),
         _ => None,
     }
+}
+
+/// Whether the reply to the read tagged `completion` must read all pages of `record`.
+pub fn reads_all_pages(completion: CompletionTag, record: &Record) -> bool {
+    record.is_paged()
+        && match completion {
+            CompletionTag::Peer { reply_kind: PeerReplyKind::FoundUnlessPaged, .. } => {
+                !record.is_repaired_by_deltas()
+            }
+            _ => full_record_request_link(completion).is_some(),
+        }
 }
 
 /// What a read asks of the store.
@@ -353,7 +368,7 @@ impl coordinator::Shell for WorkerShell {
         let is_deferred =
             full_record_request_link(completion).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
         match if is_deferred { Ok(None) } else { try_read(&self.node.store, key) } {
-            Ok(Some(record)) if !record.is_paged() || full_record_request_link(completion).is_none() => {
+            Ok(Some(record)) if !reads_all_pages(completion, &record) => {
                 let bytes = if record.is_paged() { record.unpaged_bytes() } else { record.assembled_bytes() };
                 self.last_read = LocalReadResult::Bytes(bytes);
                 Some(record)

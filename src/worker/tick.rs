@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::worker::busy::monitored_read;
 use crate::worker::disk::{DISK_THREADS_MAX, blocking, failure_reason};
-use crate::worker::shell::{BatchEntry, DiskRead, ReadKind, full_record_request_link};
+use crate::worker::shell::{BatchEntry, DiskRead, ReadKind, reads_all_pages};
 use crate::worker::{Tick, Worker, large, maintenance};
 
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
@@ -22,7 +22,7 @@ const ROUNDS_MAX: usize = 64;
 /// See [`Worker::commit_if_many_rows`].
 const EARLY_COMMIT_ROWS_MIN: usize = 128;
 /// Disk reads are handed to threads in batches. A batch should take about this long.
-const READ_BATCH_DURATION: Duration = Duration::from_micros(300);
+const READ_BATCH_DURATION: Duration = Duration::from_millis(1);
 
 impl Worker {
     /// The task that ends each event-loop iteration. Never returns.
@@ -136,8 +136,8 @@ impl Worker {
             tokio::task::spawn_local(read_after_backpressure(Rc::clone(self), read));
         }
         // Sorting makes the reads of one key adjacent, so that `read_from_disk` reads the record only once
-        // for all of them.
-        reads.sort_by_key(|read| read.key.key().hash64());
+        // for all of them. In ring order, consecutive reads also share index and filter blocks.
+        reads.sort_by_key(|read| (read.key.key().prefix(), read.key.key().hash64()));
         // Waking a thread costs more than a read from the page cache. So if recent reads were fast, one
         // thread gets many reads. If they were slow, the reads are spread over the threads, to run in
         // parallel.
@@ -256,8 +256,8 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
                     }
                 };
                 // Encoding a paged record for a peer takes as long as loading it.
-                let is_for_peer = full_record_request_link(read.completion).is_some();
-                let record = record.map(|record| record.filter(|record| !(is_for_peer && record.is_paged())));
+                let record =
+                    record.map(|record| record.filter(|record| !reads_all_pages(read.completion, record)));
                 found.extend(reads.next().map(|read| (read, record)));
             }
             (found, started.elapsed(), reads)
@@ -293,7 +293,8 @@ async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }:
         ReadKind::Record | ReadKind::Versions => Store::load,
         ReadKind::OwnCells => Store::load_even_if_incomplete,
     };
-    let encode = if full_record_request_link(completion).is_some() { Record::with_encoding } else { Ok };
+    let encode =
+        move |record| if reads_all_pages(completion, &record) { record.with_encoding() } else { Ok(record) };
     let read = async {
         let _guard = worker.node().collection_load_locks.lock(key.key().hash64()).await;
         monitored_read(&worker, move |store| {

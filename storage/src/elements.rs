@@ -12,6 +12,7 @@
 mod bucket_digests;
 mod chunks;
 mod codec;
+mod delta;
 mod element;
 mod id;
 mod indexes;
@@ -19,6 +20,7 @@ mod page;
 mod paged;
 mod patch;
 mod pending_index;
+mod scan;
 mod sequence;
 mod small_bytes;
 mod stream_trim;
@@ -35,6 +37,7 @@ pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
 pub(crate) use codec::{put_element_row, read_element_row};
+pub use delta::DeltaCursor;
 pub use element::{Element, ScoreIndex, encode_score};
 pub use id::{ElementId, ElementKind};
 pub(crate) use page::{Page, PageId, PageSink, PageSource};
@@ -42,6 +45,7 @@ pub use page::{with_cached_pages, with_page_reads};
 pub use patch::{Patch, PatchedElement};
 use pending_index::PendingIndex;
 pub use pending_index::{PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, PendingListId};
+pub use scan::ElementScan;
 pub(crate) use sequence::NODE_ENTRIES_MAX;
 use sequence::Sequence;
 pub use stream_trim::{ObservedWrites, RANK_SHIFT, SHARED_RANK, StreamTrim, WriteOrigin};
@@ -169,7 +173,7 @@ impl Elements {
         if self.is_trimmed(id, version, new_element.as_ref().map(|new_element| &new_element.content[..])) {
             return false;
         }
-        let live_version = self.live.get(&id).map(|element| element.version);
+        let live_version = self.live.with_item(&id, |element| element.version);
         let tombstone_version = if live_version.is_none() { self.tombstone_version(id) } else { None };
         if !live_version.or(tombstone_version).is_none_or(should_replace) {
             return false;
@@ -210,7 +214,7 @@ impl Elements {
 
     /// The version of the tombstone at `id`.
     fn tombstone_version(&self, id: ElementId) -> Option<Version> {
-        self.tombstones.get(&id).map(|(_, version)| *version)
+        self.tombstones.with_item(&id, |(_, version)| *version)
     }
 
     fn insert_tombstone(&mut self, id: ElementId, version: Version) {
@@ -421,6 +425,11 @@ impl Elements {
         self.bytes
     }
 
+    /// Like [`Elements::bytes`], without the tombstones.
+    pub fn live_bytes(&self) -> usize {
+        self.bytes.saturating_sub(self.tombstones.len() * (ELEMENT_OVERHEAD_BYTES / 2))
+    }
+
     /// Reads the first elements of a small collection, so that the CPU loads them into its cache. The result
     /// has no meaning.
     pub(crate) fn prefetch(&self) -> usize {
@@ -446,7 +455,7 @@ impl Elements {
 
     /// The IDs of the live elements.
     pub fn ids(&self) -> impl Iterator<Item = ElementId> {
-        self.live.iter_from(0).map(|element| element.id)
+        self.live.scan(0..usize::MAX).map(|element| element.id)
     }
 
     /// The number of live elements of `kind`.
@@ -471,7 +480,7 @@ impl Elements {
         element.filter(|element| element.id.kind == kind)
     }
 
-    /// The elements of `kind` in ID order, starting at `rank`.
+    /// The elements of `kind` in ID order, starting at `rank`. For a long range, use [`Elements::scan`].
     pub fn iter(&self, kind: ElementKind, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         let first_rank = self.start_rank(kind).saturating_add(rank);
         self.live.iter_from(first_rank).take_while(move |element| element.id.kind == kind)
@@ -528,12 +537,12 @@ impl Elements {
             let mut watermarks = self.watermarks.iter_from(0);
             return watermarks.find(|watermark| watermark.id == id).map(|watermark| watermark.version);
         }
-        self.get(id).map(|element| element.version).or_else(|| self.tombstone_version(id))
+        self.with_element(id, |element| element.version).or_else(|| self.tombstone_version(id))
     }
 
     /// Whether any tombstone has a timestamp at or below `gc_watermark`.
     pub fn has_tombstones_up_to(&self, gc_watermark: Hlc) -> bool {
-        self.tombstones.iter_from(0).any(|(_, version)| version.hlc <= gc_watermark)
+        self.tombstones.scan(0..usize::MAX).any(|(_, version)| version.hlc <= gc_watermark)
     }
 }
 

@@ -36,6 +36,11 @@ pub enum Projection<'a> {
     /// element](crate::ElementKind), the result also says whether the key has elements besides the requested
     /// ones.
     Elements(&'a [u8]),
+    /// The same as `Whole` for the store. A peer declines the request if the record is
+    /// [repaired by deltas](crate::Record::is_repaired_by_deltas).
+    WholeUnlessPaged,
+    /// Only the batch of recently written elements that this [encoded cursor](crate::DeltaCursor::encode) selects.
+    Delta(&'a [u8]),
 }
 
 impl Projection<'_> {

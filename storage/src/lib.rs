@@ -45,10 +45,10 @@ pub use change_index::ChangeWindow;
 pub use changes::{KeyChange, KeyChanges};
 pub use disk_space::DiskStats;
 pub use elements::{
-    BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, Element, ElementId,
-    ElementKind, Elements, LIST_MIDDLE, ListSide, ObservedWrites, PENDING_MS_BITS, PENDING_SEQUENCE_BITS,
-    Patch, PatchedElement, PendingList, PendingListId, RANK_SHIFT, SHARED_RANK, ScoreIndex, StreamTrim,
-    WriteOrigin, encode_score, outer_position, with_cached_pages, with_page_reads,
+    BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, DeltaCursor, Element,
+    ElementId, ElementKind, ElementScan, Elements, LIST_MIDDLE, ListSide, ObservedWrites, PENDING_MS_BITS,
+    PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList, PendingListId, RANK_SHIFT, SHARED_RANK,
+    ScoreIndex, StreamTrim, WriteOrigin, encode_score, outer_position, with_cached_pages, with_page_reads,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;

@@ -35,6 +35,7 @@ mod monitoring;
 mod opacity;
 mod operator;
 mod outages;
+mod paged;
 mod pipelines;
 mod pubsub;
 mod repair;

@@ -9,7 +9,7 @@ use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
 use hashbrown::HashTable;
 
 use super::peers::Peers;
-use super::read::LargeFetch;
+use super::read::{DeltaRepair, LargeFetch};
 use super::replicas::Replicas;
 use super::shell::{CompletionTag, OpId, ReadMode, Shell};
 use super::statistics::Statistics;
@@ -128,6 +128,8 @@ pub(crate) struct CoordinatorState {
     pub(crate) joinable_groups: HashTable<(u64, OpId)>,
     /// The reads that are fetching diverged copies of a large record. At most one does so for each key.
     pub(crate) large_fetches: Vec<LargeFetch>,
+    /// The paged collections that reads are repairing.
+    pub(crate) delta_repairs: Vec<DeltaRepair>,
     /// The outcomes of RMWs whose group commit has finished, until they are reported to the requesters.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
     /// Scratch space for encoding a [vote](super::cas_vote).
@@ -165,6 +167,7 @@ impl CoordinatorState {
             transaction_state: WorkerTransactionState::default(),
             joinable_groups: HashTable::new(),
             large_fetches: Vec::new(),
+            delta_repairs: Vec::new(),
             group_outcomes: Vec::new(),
             vote_buffer: Vec::new(),
             committed_prepares: VecDeque::new(),

@@ -355,6 +355,7 @@ impl Coordinator {
                 TimerKind::Deadline => self.drive(shell, now, op, |operation, cx| operation.on_deadline(cx)),
             }
         }
+        self.start_delta_exchanges(shell, now);
         self.env.peers.hint_holders.forget_old_returns(now.mono);
         self.check_links(shell, now);
         self.tick_transactions(shell, now);

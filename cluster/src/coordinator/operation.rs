@@ -15,7 +15,7 @@ use super::forward::{self, ForwardOp};
 use super::inspect::InspectOp;
 use super::ledger::receipt_for;
 use super::primary::PreviousAttempt;
-use super::read::ReadRound;
+use super::read::{DeltaExchangeOp, ReadRound};
 use super::replay::ReplayOp;
 use super::restore::RestoreOp;
 use super::rmw::{CasRecoveryOp, JoinedOp, RmwOp};
@@ -195,6 +195,7 @@ impl Origin {
 #[derive(Debug)]
 pub(crate) enum AnyOperation {
     Read(Box<ReadRound>),
+    DeltaExchange(Box<DeltaExchangeOp>),
     Write(WriteOp),
     Rmw(Box<RmwOp>),
     /// An RMW that has joined another RMW in a group commit.
@@ -230,6 +231,7 @@ impl AnyOperation {
     fn as_operation(&mut self) -> &mut dyn Operation {
         match self {
             AnyOperation::Read(read) => &mut **read,
+            AnyOperation::DeltaExchange(exchange) => &mut **exchange,
             AnyOperation::Write(write) => write,
             AnyOperation::Rmw(rmw) => &mut **rmw,
             AnyOperation::Joined(joined) => joined,

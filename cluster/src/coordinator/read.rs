@@ -7,7 +7,8 @@
 //! 3. Otherwise the coordinator fetches and merges the differing records. The copies of a large, frequently
 //!    written record almost always differ, but each difference lasts only briefly, so the coordinator
 //!    compares the digests a few more times before it fetches such a record. For a counter or a collection,
-//!    the replicas that replied earliest may have to be [read a second time](recheck).
+//!    the replicas that replied earliest may have to be [read a second time](recheck). A paged collection is
+//!    not fetched, but [repaired by deltas](delta).
 //! 4. The coordinator sends each replica the rows that the replica lacks, and replies once a quorum has the
 //!    merged record.
 //!
@@ -19,17 +20,21 @@
 //! [`ReadRound`] implements these steps, both for a client's read and for the read within a
 //! read-modify-write.
 
+mod delta;
 mod digest_retry;
 mod fallbacks;
 mod fenced;
 mod recheck;
 mod repair;
+mod reply;
 
-use gyre_storage::{KeyRef, Record};
+use gyre_storage::{KeyRef, Projection, Record};
 
+pub(crate) use self::delta::{DeltaExchangeOp, DeltaRepair};
 use self::digest_retry::DigestRetries;
 pub(crate) use self::digest_retry::LargeFetch;
 pub(super) use self::repair::{apply_rows, send_repair};
+use self::reply::ReplicaReply;
 use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
@@ -109,45 +114,6 @@ fn to_outcome(result: Result<Record, Failure>) -> Outcome {
     result.map_or_else(Outcome::Failed, Outcome::Record)
 }
 
-/// The state of one replica in a read.
-#[derive(Debug, Default)]
-enum ReplicaReply {
-    #[default]
-    NotContacted,
-    DigestRequested,
-    RecordRequested,
-    /// The replica returned this digest.
-    Digest(u64),
-    /// The replica returned this record.
-    Record(Record),
-    /// The replica is down or rejected the request.
-    Failed,
-}
-
-impl ReplicaReply {
-    fn is_pending(&self) -> bool {
-        matches!(self, ReplicaReply::DigestRequested | ReplicaReply::RecordRequested)
-    }
-
-    fn has_arrived(&self) -> bool {
-        matches!(self, ReplicaReply::Digest(_) | ReplicaReply::Record(_))
-    }
-
-    /// Whether the replica can contribute no rows: it has failed or does not have the key.
-    fn has_no_rows(&self) -> bool {
-        match self {
-            ReplicaReply::Failed => true,
-            ReplicaReply::Digest(digest) => *digest == Record::ABSENT.digest(),
-            ReplicaReply::Record(record) => record.is_absent(),
-            _ => false,
-        }
-    }
-
-    fn record(&self) -> Option<&Record> {
-        if let ReplicaReply::Record(record) = self { Some(record) } else { None }
-    }
-}
-
 /// The phase of a read.
 #[derive(Debug)]
 enum ReadPhase {
@@ -197,6 +163,10 @@ pub(crate) struct ReadRound {
     /// Whether a replica declined the read because the key is a [large collection](Reason::LargeCollection)
     /// that is not in memory or is too large to send.
     is_collection_too_large: bool,
+    /// Whether a peer has declined to send the key because it is [repaired by deltas](delta).
+    is_paged_on_peer: bool,
+    /// Whether deltas have failed to make the digests match.
+    must_fetch_whole: bool,
     /// Whether a replica failed the read because a transaction on the key is in doubt.
     is_transaction_in_doubt: bool,
 }
@@ -232,6 +202,8 @@ impl ReadRound {
             last_read_mask: 0,
             first_merge: None,
             is_collection_too_large: false,
+            is_paged_on_peer: false,
+            must_fetch_whole: false,
             is_transaction_in_doubt: false,
         }
     }
@@ -311,7 +283,11 @@ impl ReadRound {
         let reply = if cx.is_self(node) {
             cx.read_local(self.round, self.mode, self.level)
                 .map_or(ReplicaReply::RecordRequested, ReplicaReply::Record)
-        } else if self.send_request(cx, index, &Message::Read { request, level: self.level, key: cx.key }) {
+        } else if self.send_request(
+            cx,
+            index,
+            &Message::Read { request, level: self.level, key: self.key_to_fetch(cx, index) },
+        ) {
             ReplicaReply::RecordRequested
         } else {
             ReplicaReply::Failed
@@ -353,6 +329,9 @@ impl ReadRound {
             {
                 self.save_reply(cx, index, ReplicaReply::Digest(digest));
             }
+            (_, ResponseBody::Failed(Reason::LargeCollection)) if cx.key.projection == Projection::Whole => {
+                self.restart_with_digests(cx);
+            }
             (_, ResponseBody::Failed(Reason::LargeCollection)) => {
                 self.is_collection_too_large = true;
                 self.set_reply(index, ReplicaReply::Failed);
@@ -385,6 +364,9 @@ impl ReadRound {
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         let result = self.advance_phases(cx)?;
         cx.env.large_fetches.retain(|fetch| fetch.op != cx.op);
+        if self.has_found_divergence && result.is_ok() {
+            delta::end_delta_repair(cx);
+        }
         Some(if self.has_fencing_failed() { Err(self.final_failure()) } else { result })
     }
 
@@ -401,6 +383,10 @@ impl ReadRound {
             if !self.poll_quorum(cx, ReplicaReply::has_arrived)? {
                 return Some(Err(self.failure()));
             }
+            if self.needs_deltas(cx) && self.local_record(cx).is_none() {
+                // The peers would not send their records, so wait for the local one.
+                return None;
+            }
             if let Some(index) = self.replica_with_agreed_digest() {
                 // The local record is still being read from disk and no peer was asked for its record. Fetch
                 // the record from just one of the agreeing replicas.
@@ -412,6 +398,9 @@ impl ReadRound {
             }
             if self.retry_digests(cx) {
                 return None;
+            }
+            if cx.key.projection == Projection::WholeIfReady && self.needs_deltas(cx) {
+                return Some(Err(Failure::LargeCollection));
             }
             if !self.begin_fetching_records(cx) {
                 return Some(Err(self.failure()));

@@ -72,10 +72,13 @@ impl Coordinator {
                 apply_rows(shell, completion(request, PeerReplyKind::Applied), key, &record);
             }
             Message::Read { request, level, key } => {
-                let size_limited_reply =
-                    PeerReplyKind::FoundWithinLimit { bytes_max: self.env.config.large_record_bytes };
-                let is_size_limited = key.projection == Projection::WholeIfReady;
-                let reply_kind = if is_size_limited { size_limited_reply } else { PeerReplyKind::Found };
+                let reply_kind = match key.projection {
+                    Projection::WholeIfReady => {
+                        PeerReplyKind::FoundWithinLimit { bytes_max: self.env.config.large_record_bytes }
+                    }
+                    Projection::WholeUnlessPaged => PeerReplyKind::FoundUnlessPaged,
+                    _ => PeerReplyKind::Found,
+                };
                 self.serve_read(shell, now, completion(request, reply_kind), key, level);
             }
             Message::Digest { request, level, scope, key } => {
@@ -173,6 +176,9 @@ pub(super) fn reply_message(
         (ResponseBody::Found(record), PeerReplyKind::FoundWithinLimit { bytes_max })
             if record.elements().is_some() && record.bytes() > bytes_max =>
         {
+            Message::Failed { request, reason: Reason::LargeCollection }
+        }
+        (ResponseBody::Found(record), PeerReplyKind::FoundUnlessPaged) if record.is_repaired_by_deltas() => {
             Message::Failed { request, reason: Reason::LargeCollection }
         }
         (ResponseBody::Found(record), _) => match record.with_encoding() {

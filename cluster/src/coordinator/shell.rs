@@ -133,6 +133,8 @@ pub enum PeerReplyKind {
     Found,
     /// Like `Found`, but the reply is an error if the record is a collection larger than `bytes_max`.
     FoundWithinLimit { bytes_max: usize },
+    /// Like `Found`, but the reply is an error if the record is [repaired by deltas](Record::is_repaired_by_deltas).
+    FoundUnlessPaged,
     /// [`Message::DigestReply`].
     DigestReply(DigestScope),
     /// [`Message::Scanned`].

@@ -3,8 +3,8 @@
 
 use gyre_storage::siblings::SiblingSet;
 use gyre_storage::{
-    Body, Cell, ElementKind, Hlc, KeyChange, KeyChanges, KeyCount, KeyRef, KeysPage, LiveKey, Patch,
-    Projection, Record, Row, SlotSet, StringEncoding, UnixMillis,
+    Body, Cell, DeltaCursor, ElementKind, Hlc, KeyChange, KeyChanges, KeyCount, KeyRef, KeysPage, LiveKey,
+    Patch, Projection, Record, Row, SlotSet, StringEncoding, UnixMillis,
 };
 
 use super::{
@@ -353,7 +353,10 @@ fn read_key<'a>(reader: &mut Reader<'a>) -> Result<KeyRef<'a>, Malformed> {
         0 => Projection::Whole,
         projection::WHOLE_IF_READY => Projection::WholeIfReady,
         projection::ELEMENTS => Projection::Elements(read_u32_prefixed(reader)?),
-        _ => return Err(Malformed),
+        _ => match read_u32_prefixed(reader)? {
+            [] => Projection::WholeUnlessPaged,
+            cursor => DeltaCursor::decode(cursor).map(|_| Projection::Delta(cursor)).ok_or(Malformed)?,
+        },
     };
     Ok(KeyRef::new(db, key).with_projection(projection))
 }

@@ -333,11 +333,14 @@ fn put_key(out: &mut Vec<u8>, key: &KeyRef<'_>) {
         Projection::Whole => 0,
         Projection::WholeIfReady => projection::WHOLE_IF_READY,
         Projection::Elements(_) => projection::ELEMENTS,
+        Projection::WholeUnlessPaged | Projection::Delta(_) => projection::DELTA,
     };
     out.extend_from_slice(&(length_field(key.key) | projection).to_le_bytes());
     out.extend_from_slice(key.key);
-    if let Projection::Elements(element_ids) = key.projection {
-        put_bytes(out, element_ids);
+    match key.projection {
+        Projection::Elements(bytes) | Projection::Delta(bytes) => put_bytes(out, bytes),
+        Projection::WholeUnlessPaged => put_bytes(out, &[]),
+        Projection::Whole | Projection::WholeIfReady => {}
     }
 }
 

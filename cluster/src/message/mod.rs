@@ -548,6 +548,8 @@ pub(crate) mod projection {
     pub(crate) const WHOLE_IF_READY: u32 = 1 << 30;
     /// The element IDs follow the key.
     pub(crate) const ELEMENTS: u32 = 1 << 31;
+    /// The cursor of a delta follows the key. An empty cursor stands for `Projection::WholeUnlessPaged`.
+    pub(crate) const DELTA: u32 = 3 << 30;
 }
 
 /// Flags of a row.

@@ -7,6 +7,7 @@ use gyre_storage::{UnixMillis, ValueView};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::dump::{check_restorable, from_rdb, to_rdb};
+use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
@@ -58,9 +59,12 @@ async fn dump(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let record = cx.read(cx.db(), args.get(1)).await?;
     let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
-    let string = ValueView::text(view).map(|text| Value::String(text.into_owned()));
-    let value = string.or_else(|| to_rdb(&collection_of(&record, cx)));
-    Ok(value.map_or(Reply::Null, |value| Reply::Bulk(gyre_rdb::dump(&value))))
+    let encode = |value: Value| Reply::Bulk(gyre_rdb::dump(&value));
+    if let Some(text) = ValueView::text(view) {
+        return Ok(encode(Value::String(text.into_owned())));
+    }
+    let (_copy, collection) = (Footprint::for_paged_copy(cx, &record)?, collection_of(&record, cx));
+    read_pages(cx, &[], move |_| Ok(to_rdb(&collection).map_or(Reply::Null, encode))).await
 }
 
 /// The options of `RESTORE`. `IDLETIME` and `FREQ` are validated and then ignored.

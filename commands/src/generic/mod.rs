@@ -8,6 +8,7 @@ pub(crate) mod sort;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{Record, UnixMillis, ValueView};
 
+use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
@@ -166,9 +167,13 @@ async fn write_copy(
         }
         Some(ValueView::Elements(kind)) => {
             // For a large collection, `read_summary` may have omitted the elements, which are needed now.
-            let record = if record.is_summary() { &cx.read(from.0, from.1).await? } else { record };
+            let record = if record.is_summary() { cx.read(from.0, from.1).await? } else { record.clone() };
+            let collection = {
+                let _copy = Footprint::for_paged_copy(cx, &record)?;
+                read_pages(cx, &[], move |_| Ok(contents(&record, kind))).await?
+            };
             let only_if_absent = condition == SetCondition::Nx;
-            replace(cx, to, only_if_absent, expiry, contents(record, kind)).await?
+            replace(cx, to, only_if_absent, expiry, collection).await?
         }
         Some(view) => {
             let value = view.text().unwrap_or_default();

@@ -150,15 +150,16 @@ fn collection_encoding(elements: &KeyView) -> &'static str {
         ElementKind::Set => "hashtable",
         ElementKind::SortedSet if fits_in_listpack(128, 64) => "listpack",
         ElementKind::SortedSet => "skiplist",
-        ElementKind::List
-            if elements.iter(kind, 0).map(element_bytes).sum::<usize>() <= LISTPACK_BYTES_MAX =>
-        {
-            "listpack"
-        }
+        ElementKind::List if is_short_list(elements) => "listpack",
         ElementKind::List => "quicklist",
         ElementKind::Stream | ElementKind::StreamEntry => "stream",
         ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch => "",
     }
+}
+
+fn is_short_list(list: &KeyView) -> bool {
+    let subtract = |bytes_left: usize, element: Element| bytes_left.checked_sub(element.value().len().max(1));
+    list.scan_all(ElementKind::List).try_fold(LISTPACK_BYTES_MAX, subtract).is_some()
 }
 
 fn all_integers(set: &KeyView) -> bool {

@@ -97,6 +97,13 @@ impl Overlay {
         self.changed.get(&id).map_or_else(|| self.original.get(id), Option::as_ref)
     }
 
+    pub(super) fn with_element<R>(&self, id: ElementId, read: impl FnOnce(&Element) -> R) -> Option<R> {
+        match self.changed.get(&id) {
+            Some(element) => element.as_ref().map(read),
+            None => self.original.with_element(id, read),
+        }
+    }
+
     /// Sets the element with ID `id`, or removes it if `element` is `None`. `existed` must say whether the
     /// element existed before this call.
     pub(super) fn put(&mut self, id: ElementId, element: Option<Element>, existed: bool) {

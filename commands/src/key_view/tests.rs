@@ -90,7 +90,7 @@ proptest! {
             }
             assert_eq!((values(&list), list.len(LIST)), (model.clone(), model.len()));
         }
-        assert!(list.iter_back(LIST).map(Element::value).eq(model.iter().rev()));
+        assert!(list.scan_all(LIST).reversed_if(true).map(|element| element.value().to_vec()).eq(model.iter().rev().cloned()));
         commit(list, &mut elements, clock);
         assert_eq!(values(&key_view(elements, 0, 0)), model);
     }
@@ -115,7 +115,7 @@ proptest! {
                     pushed_values.insert(number.to_be_bytes().to_vec());
                 }
                 3..6 => {
-                    let outermost = if is_left { list.iter(LIST, 0).next() } else { list.iter_back(LIST).next() };
+                    let outermost = if is_left { list.iter(LIST, 0).next() } else { list.iter(LIST, 0).last() };
                     let Some((id, value)) = outermost.map(|outermost| (outermost.id, outermost.value().to_vec())) else { continue };
                     list.remove_by_id(id);
                     popped_values.insert(value);
@@ -171,11 +171,8 @@ fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
             if number % 20 < 10 {
                 list.push(push_end, b"job");
             } else {
-                let outermost = if pop_end == End::Left {
-                    list.iter(LIST, 0).next()
-                } else {
-                    list.iter_back(LIST).next()
-                };
+                let outermost =
+                    if pop_end == End::Left { list.iter(LIST, 0).next() } else { list.iter(LIST, 0).last() };
                 let id = outermost.unwrap().id;
                 list.remove_by_id(id);
             }

@@ -6,12 +6,13 @@ pub(crate) mod moves;
 use std::ops::Range;
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementId, ElementKind};
+use gyre_storage::{Element, ElementKind};
 
 use crate::args;
 use crate::args::{is_keyword, magnitude, parse_at_least, parse_i64, parse_negatable_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::{End, KeyView};
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 
@@ -180,18 +181,15 @@ fn lindex(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `LRANGE key start stop`.
 fn lrange(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let range = parse_index_range(key, args)?;
-    let elements = key.iter(KIND, range.start).take(range.len());
-    Ok(Reply::Array(elements.map(|element| Reply::bulk(element.value())).collect()))
+    key.reply_with(key.scan(KIND, range), RangeFormat::Array(|element| Reply::bulk(element.value())))
 }
 
 /// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.
 fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let range = parse_index_range(key, args)?;
-    let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
-    let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
     // As in Redis, the key counts as modified for `WATCH` even if no element is removed.
     key.touch();
-    key.remove_all(ids);
+    key.remove_scanned(key.scan(KIND, 0..range.start).chain(key.scan(KIND, range.end..usize::MAX)));
     Ok(Reply::Ok)
 }
 
@@ -218,7 +216,7 @@ fn linsert(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         return Err(CommandError::SYNTAX);
     }
     key.check_kind(KIND)?;
-    let pivot_index = key.iter(KIND, 0).position(|candidate| candidate.value() == pivot);
+    let pivot_index = key.scan_all(KIND).position(|candidate| candidate.value() == pivot);
     let Some(pivot_index) = pivot_index else {
         return Ok(Reply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
     };
@@ -236,10 +234,7 @@ fn lrem(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let (end, limit) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
     let limit = if limit == 0 { usize::MAX } else { limit };
     let matching = enumerate_from(key, end).filter(|(_, candidate)| candidate.value() == element).take(limit);
-    let ids: Vec<ElementId> = matching.map(|(_, candidate)| candidate.id).collect();
-    let removed_count = ids.len();
-    key.remove_all(ids);
-    Ok(Reply::count(removed_count))
+    Ok(Reply::count(key.remove_scanned(matching.map(|(_, candidate)| candidate))))
 }
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of
@@ -295,11 +290,10 @@ fn parse_index_range(key: &KeyView, args: &[&[u8]]) -> Result<Range<usize>, Comm
 }
 
 /// Iterates over all elements with their indexes, from the given `end` of the list to the opposite one.
-fn enumerate_from(key: &KeyView, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
-    match end {
-        End::Left => Box::new(key.iter(KIND, 0).enumerate()),
-        End::Right => Box::new((0..key.len(KIND)).rev().zip(key.iter_back(KIND))),
-    }
+fn enumerate_from(key: &KeyView, end: End) -> impl Iterator<Item = (usize, Element)> + use<> {
+    let (len, is_reversed) = (key.len(KIND), end == End::Right);
+    let indexes = (0..len).map(move |offset| if is_reversed { len - 1 - offset } else { offset });
+    indexes.zip(key.scan_all(KIND).reversed_if(is_reversed))
 }
 
 #[cfg(test)]

@@ -177,6 +177,7 @@ const ERROR: u8 = 0xff;
 const ERROR_TEXT: u8 = 0;
 const ERROR_RMW: u8 = 1;
 const ERROR_INVALID_OPTIONS: u8 = 2;
+const ERROR_LONG_REPLY: u8 = 3;
 
 impl RmwReply {
     /// Appends the encoding to `out`.
@@ -238,6 +239,7 @@ fn encode_collection_error(error: &CommandError, out: &mut Vec<u8>) {
     match error {
         CommandError::Rmw(error) => out.extend([ERROR_RMW, *error as u8]),
         CommandError::InvalidOptions => out.push(ERROR_INVALID_OPTIONS),
+        CommandError::LongReply => out.push(ERROR_LONG_REPLY),
         other => put_tagged(out, ERROR_TEXT, other.to_string().as_bytes()),
     }
 }
@@ -245,6 +247,7 @@ fn encode_collection_error(error: &CommandError, out: &mut Vec<u8>) {
 fn decode_collection_result(bytes: &[u8]) -> Result<CommandResult, Malformed> {
     Ok(match bytes {
         &[ERROR, ERROR_RMW, code] => Err(RmwError::from_code(code)?.into()),
+        [ERROR, ERROR_LONG_REPLY] => Err(CommandError::LongReply),
         [ERROR, ERROR_INVALID_OPTIONS] => Err(CommandError::InvalidOptions),
         [ERROR, ERROR_TEXT, text @ ..] => {
             Err(CommandError::Text(String::from_utf8(text.to_vec()).map_err(|_| Malformed)?.into()))

@@ -5,7 +5,7 @@ use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind, encode_score};
 
 use super::range::{RangeForm, select_range};
-use super::{KIND, NameAndScore, members_reply, name_and_score};
+use super::{KIND, NameAndScore, members_reply};
 use crate::algebra::{SourceKey, diff, intersect, parse_limit};
 use crate::args::{is_keyword, parse_double, parse_i64};
 use crate::error::{CommandError, text_error};
@@ -116,8 +116,10 @@ fn combine_and_reply(
 ) -> Result<MultiKeyResult, CommandError> {
     let options = args.get(1 + keys.len()..).unwrap_or_default();
     let (mut members, with_scores) = combine(keys, options, operation, true)?;
-    members.sort_by_key(|(name, score)| (encode_score(*score), *name));
-    Ok(MultiKeyResult::reply_only(members_reply(members.into_iter(), with_scores)))
+    members.sort_by(|(a, a_score), (b, b_score)| {
+        (encode_score(*a_score), a.name()).cmp(&(encode_score(*b_score), b.name()))
+    });
+    Ok(MultiKeyResult::reply_only(members_reply(names_and_scores(&members), with_scores)))
 }
 
 /// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`, `ZINTERSTORE` and
@@ -128,7 +130,7 @@ fn combine_and_store(
     operation: Operation,
 ) -> Result<MultiKeyResult, CommandError> {
     let options = args.get(2 + keys.len()..).unwrap_or_default();
-    Ok(store_as_sorted_set(combine(keys, options, operation, false)?.0.into_iter()))
+    Ok(store_as_sorted_set(names_and_scores(&combine(keys, options, operation, false)?.0)))
 }
 
 /// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
@@ -143,7 +145,10 @@ fn zintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, Comman
 fn zrangestore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CommandError::SYNTAX) };
     let (members, _) = select_range(source, range, RangeForm::ZRANGESTORE)?;
-    Ok(store_as_sorted_set(members.into_iter().map(name_and_score)))
+    Ok(MultiKeyResult::store_and_count(
+        KIND,
+        members.map(|member| (member.name().to_vec(), member.value().to_vec())),
+    ))
 }
 
 /// The result of a command that stores `members` as a sorted set at the destination key, and replies with the
@@ -163,12 +168,12 @@ fn to_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CommandError> {
 /// Parses `options`, and applies `operation` to `keys`. Returns the resulting members with their scores, in
 /// no particular order, and whether `WITHSCORES` was given. That option is accepted only if
 /// `allows_withscores` is true.
-fn combine<'a>(
-    keys: &'a [KeyView],
+fn combine(
+    keys: &[KeyView],
     mut options: &[&[u8]],
     operation: Operation,
     allows_withscores: bool,
-) -> Result<(Vec<NameAndScore<'a>>, bool), CommandError> {
+) -> Result<(Vec<(Element, f64)>, bool), CommandError> {
     let sources = to_sources(keys)?;
     let (mut weights, mut aggregate, mut with_scores): (_, Aggregate, _) =
         (vec![1.0; keys.len()], sum, false);
@@ -208,9 +213,13 @@ fn combine<'a>(
     let members = match operation {
         Union => union(&weighted, aggregate),
         Intersection => intersection(&weighted, aggregate),
-        Difference => diff(&sources).map(|member| (member.name(), score_of(member))).collect(),
+        Difference => diff(&sources).map(|member| (member.clone(), score_of(&member))).collect(),
     };
     Ok((members, with_scores))
+}
+
+fn names_and_scores(members: &[(Element, f64)]) -> impl Iterator<Item = NameAndScore<'_>> {
+    members.iter().map(|(member, score)| (member.name(), *score))
 }
 
 /// Combines two scores of the same member.
@@ -237,19 +246,19 @@ struct WeightedSource<'a> {
     weight: f64,
 }
 
-impl<'a> WeightedSource<'a> {
-    fn members(self) -> impl Iterator<Item = (&'a Element, f64)> {
-        self.source.iter().map(move |member| (member, nan_to_zero(self.weight * score_of(member))))
+impl WeightedSource<'_> {
+    fn members(self) -> impl Iterator<Item = (Element, f64)> {
+        self.source.iter().map(move |member| (member.clone(), nan_to_zero(self.weight * score_of(&member))))
     }
 
     /// The weighted score of `member` in this source, if it is present.
     fn score(self, member: &Element) -> Option<f64> {
-        self.source.get(member).map(|member| self.weight * score_of(member))
+        self.source.get(member).map(|member| self.weight * score_of(&member))
     }
 }
 
-fn union<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<NameAndScore<'a>> {
-    let mut weighted_members: Vec<(&Element, f64)> =
+fn union(sources: &[WeightedSource<'_>], aggregate: Aggregate) -> Vec<(Element, f64)> {
+    let mut weighted_members: Vec<(Element, f64)> =
         sources.iter().copied().flat_map(WeightedSource::members).collect();
     // A member has the same raw ID in every source, so sorting makes its occurrences adjacent.
     weighted_members.sort_by_key(|(member, _)| member.id.raw);
@@ -260,14 +269,14 @@ fn union<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<NameAn
         }
         is_same_member
     });
-    weighted_members.into_iter().map(|(member, score)| (member.name(), score)).collect()
+    weighted_members
 }
 
-fn intersection<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<NameAndScore<'a>> {
+fn intersection(sources: &[WeightedSource<'_>], aggregate: Aggregate) -> Vec<(Element, f64)> {
     let Some((smallest_source, other_sources)) = sources.split_first() else { return Vec::new() };
-    let with_aggregated_score = |(member, score): (&'a Element, f64)| {
-        let aggregate_with = |score, other: &WeightedSource| Some(aggregate(score, other.score(member)?));
-        Some((member.name(), other_sources.iter().try_fold(score, aggregate_with)?))
+    let with_aggregated_score = |(member, score): (Element, f64)| {
+        let aggregate_with = |score, other: &WeightedSource| Some(aggregate(score, other.score(&member)?));
+        other_sources.iter().try_fold(score, aggregate_with).map(|score| (member, score))
     };
     smallest_source.members().filter_map(with_aggregated_score).collect()
 }

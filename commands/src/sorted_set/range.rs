@@ -4,12 +4,13 @@
 use std::ops::Range;
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementId};
+use gyre_storage::ElementScan;
 
-use super::{KIND, members_reply, name_and_score};
+use super::KIND;
 use crate::args::{self, is_keyword, parse_i64, parse_score_bound};
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -206,11 +207,11 @@ fn lex_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
 
 /// Returns the members that `args` select, in order, and whether `WITHSCORES` was given. The syntax of `args`
 /// is `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
-pub(super) fn select_range<'a>(
-    key: &'a KeyView,
+pub(super) fn select_range(
+    key: &KeyView,
     args: &[&[u8]],
     form: RangeForm,
-) -> Result<(Vec<&'a Element>, bool), CommandError> {
+) -> Result<(ElementScan, bool), CommandError> {
     let RangeForm { mut by, mut is_reversed, allows_withscores } = form;
     let (mut with_scores, mut offset, mut count) = (false, 0, -1);
     let &[start, stop, ref options @ ..] = args else { return Err(CommandError::SYNTAX) };
@@ -250,26 +251,25 @@ pub(super) fn select_range<'a>(
     let skipped_count = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
     let taken_count = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped_count);
     let first = if is_reversed { end - skipped_count - taken_count } else { start + skipped_count };
-    let mut members: Vec<&Element> = key.members_from_rank(first).take(taken_count).collect();
-    if is_reversed {
-        members.reverse();
-    }
-    Ok((members, with_scores))
+    Ok((key.elements().scan_by_score(first..first + taken_count).reversed_if(is_reversed), with_scores))
 }
 
 /// `ZRANGE`, and the older commands that it replaces, such as `ZREVRANGE` and `ZRANGEBYSCORE`.
-fn zrange(key: &KeyView, args: &[&[u8]], form: RangeForm) -> CommandResult {
+fn zrange(key: &mut KeyView, args: &[&[u8]], form: RangeForm) -> CommandResult {
     let (members, with_scores) = select_range(key, args, form)?;
-    Ok(members_reply(members.into_iter().map(name_and_score), with_scores))
+    let format = if with_scores {
+        RangeFormat::Pairs(|member| Reply::Double(member.score()))
+    } else {
+        RangeFormat::Array(|member| Reply::bulk(member.name()))
+    };
+    key.reply_with(members, format)
 }
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`. Returns the number of members
 /// removed.
 fn remove(key: &mut KeyView, args: &[&[u8]], by: RangeBy) -> CommandResult {
     let ranks = ranks(key, args, by)?;
-    let ids: Vec<ElementId> =
-        key.members_from_rank(ranks.start).take(ranks.len()).map(|member| member.id).collect();
-    Ok(Reply::count(ids.into_iter().filter(|id| key.remove_by_id(*id)).count()))
+    Ok(Reply::count(key.remove_scanned(key.elements().scan_by_score(ranks))))
 }
 
 /// `ZCOUNT key min max`.

@@ -36,6 +36,7 @@ use crate::args::{parse_i64, printable_prefix};
 use crate::collection::CollectionCommand;
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use id::{Id, RequestedId};
@@ -171,7 +172,12 @@ fn xrevrange(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 }
 
 /// Implements `XRANGE`, or `XREVRANGE` if `is_reversed` is true.
-fn range(key: &KeyView, (start, end): (&[u8], &[u8]), options: &[&[u8]], is_reversed: bool) -> CommandResult {
+fn range(
+    key: &mut KeyView,
+    (start, end): (&[u8], &[u8]),
+    options: &[&[u8]],
+    is_reversed: bool,
+) -> CommandResult {
     let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
     let mut limit = None;
     for option in options.chunks(2) {
@@ -191,12 +197,8 @@ fn range(key: &KeyView, (start, end): (&[u8], &[u8]), options: &[&[u8]], is_reve
     let (first_index, end_index) = (entry::count_before(key, start), entry::entry_count_up_to(key, end));
     let count = end_index.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
     let start_index = if is_reversed { end_index - count } else { first_index };
-    let mut entries: Vec<Reply> =
-        key.iter(ElementKind::StreamEntry, start_index).take(count).map(entry::to_reply).collect();
-    if is_reversed {
-        entries.reverse();
-    }
-    Ok(Reply::Array(entries))
+    let entries = key.scan(ElementKind::StreamEntry, start_index..start_index + count);
+    key.reply_with(entries.reversed_if(is_reversed), RangeFormat::Array(entry::to_reply))
 }
 
 /// `XDEL key id …`: returns the number of entries deleted.

@@ -1,6 +1,6 @@
 //! Trimming of the oldest entries: `XTRIM`, and `XADD` with `MAXLEN` or `MINID`.
 
-use gyre_storage::{ElementId, ElementKind};
+use gyre_storage::ElementKind;
 
 use super::id::Id;
 use super::state::StreamHeader;
@@ -126,10 +126,7 @@ impl Trim {
         if count == 0 {
             return 0;
         }
-        let element_ids: Vec<ElementId> =
-            key.iter(ElementKind::StreamEntry, 0).take(count).map(|entry| entry.id).collect();
-        key.remove_all(element_ids);
-        count
+        key.remove_scanned(key.scan(ElementKind::StreamEntry, 0..count))
     }
 }
 

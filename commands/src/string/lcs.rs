@@ -5,6 +5,7 @@ use gyre_storage::Record;
 
 use super::subsequence::{CommonSubsequence, is_too_large, longest_common, step_count};
 use crate::args::{is_keyword, parse_i64};
+use crate::environment::offload;
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
@@ -65,7 +66,7 @@ async fn lcs(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let (first, second) = (first.to_vec(), second.to_vec());
     let is_short = step_count(&first, &second) <= STEPS_INLINE_MAX;
     let compute = move || render(longest_common(&first, &second), lcs_options);
-    if is_short { Ok(compute()) } else { cx.offload(Box::new(compute)).await }
+    if is_short { Ok(compute()) } else { offload(cx, move || Ok(compute())).await }
 }
 
 fn parse(args: &OwnedArgs) -> Result<LcsOptions, CommandError> {

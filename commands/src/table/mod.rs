@@ -105,6 +105,7 @@ const INTERNAL_COMMANDS: &[CollectionCommand] = &[
     stream::CONSUMER_COUNT,
     generic::object::ENCODING,
     crate::collection::SEED,
+    crate::collection::DEFER,
 ];
 
 /// The maximum length of a name that can be looked up, including full names such as `xgroup|createconsumer`.

@@ -11,7 +11,7 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::Flags;
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
-use gyre_commands::{CommandError, CommandSpec, Traits, execute};
+use gyre_commands::{CommandError, CommandSpec, QueryReply, Traits, execute};
 use gyre_protocol::{Args, Reply, Resp, Writer};
 use gyre_storage::{KeyRef, Record, UnixMillis, with_cached_pages, with_page_reads};
 
@@ -83,7 +83,9 @@ impl Session {
             self.pipeline.complete_with_value(sequence, record, now);
             return self.record_completion(sequence, pending.command, pending.started_us, tick);
         };
-        self.complete_reply(sequence, &evaluate_read(pending, request, record, now), tick);
+        let reply =
+            evaluate_read(pending, request, record, now).expect("only a paged record has a long reply");
+        self.complete_reply(sequence, &reply, tick);
     }
 
     /// Like `complete_read`, for a record whose elements may have to be read from disk.
@@ -103,7 +105,8 @@ impl Session {
                 Err(_) => self.complete_reply(sequence, &CommandError::UNREADABLE_PAGE.into(), tick),
             };
         };
-        let Some(reply) = with_cached_pages(|| evaluate_read(pending, &request, record, now)) else {
+        let Some(reply) = with_cached_pages(|| evaluate_read(pending, &request, record, now)).flatten()
+        else {
             return self.read_in_task(sequence, pending.command, *request, tick);
         };
         self.connections.metrics.count_lookup(record.is_live(now));
@@ -120,7 +123,8 @@ impl Session {
         tick: &Tick<'_>,
     ) {
         let (worker, connections, index) = (Rc::clone(tick.worker), Rc::clone(&self.connections), self.index);
-        let cx = CommandContext::without_connection(worker, connections, request.db, request.levels);
+        let cx = CommandContext::without_connection(worker, connections, request.db, request.levels)
+            .replying_to(self, sequence);
         tokio::task::spawn_local(async move {
             let reply = execute(&cx, command, &request.arguments).await.unwrap_or_else(Reply::from);
             cx.connections().with_session(cx.worker(), index, |session, tick| {
@@ -298,20 +302,25 @@ impl Session {
     }
 }
 
-/// The reply of the read-only command `pending`, whose key has `record`.
+/// The reply of the read-only command `pending`, whose key has `record`; `None` if it must be sent in pieces.
 fn evaluate_read(
     pending: &PendingCommand,
     request: &RetainedRequest,
     record: &Record,
     now: UnixMillis,
-) -> Reply {
+) -> Option<Reply> {
     let result = if let ReplyShape::Read(reply) = pending.shape {
         reply(record, request.arguments.args(), now)
     } else {
         let command = pending.command.collection_command().expect("any other read is on a collection");
-        (command.run)(&mut key_view(record, now, rand::random()), &Vec::from_iter(request.arguments.from(2)))
+        match command.query(key_view(record, now, rand::random()), &Vec::from_iter(request.arguments.from(2)))
+        {
+            Ok(QueryReply::Long(_)) => return None,
+            Ok(QueryReply::Whole(reply)) => Ok(reply),
+            Err(error) => Err(error),
+        }
     };
-    result.unwrap_or_else(Reply::from)
+    Some(result.unwrap_or_else(Reply::from))
 }
 
 impl CommandContext {

@@ -163,6 +163,7 @@ impl Session {
         let is_reply_cached =
             tracking.is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
         let cx = CommandContext::new(tick.worker, self, is_reply_cached);
+        let cx = if command.collection_command().is_some() { cx.replying_to(self, sequence) } else { cx };
         let (arguments, permit) = (args.to_owned(), Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
             let reply = if command.flags.contains(Flags::BLOCKING) {

@@ -134,7 +134,7 @@ impl<'a> ChunkedString<'a> {
         copy_overlap(&mut bytes, start, 0, self.value);
         let first_rank = elements.rank_of(ElementId::chunk(start / CHUNK_BYTES));
         let chunks = elements
-            .iter(ElementKind::Chunk, first_rank)
+            .scan(ElementKind::Chunk, first_rank..usize::MAX)
             .take_while(|chunk| chunk.id < ElementId::chunk(end.div_ceil(CHUNK_BYTES)));
         chunks.for_each(|chunk| copy_overlap(&mut bytes, start, chunk_offset(chunk.id), chunk.value()));
         Cow::Owned(bytes)

@@ -95,7 +95,7 @@ impl Elements {
         self
     }
 
-    fn score_index(&self) -> &ScoreIndex {
+    pub(super) fn score_index(&self) -> &ScoreIndex {
         self.by_score.get_or_init(|| {
             let mut members = Vec::with_capacity(self.len(ElementKind::SortedSet));
             let unsorted = self.iter(ElementKind::SortedSet, 0).cloned().map(ScoredMember);

@@ -55,7 +55,7 @@ impl Elements {
 
     /// Whether an access to an element may read a page.
     #[inline]
-    pub(crate) fn is_paged(&self) -> bool {
+    pub fn is_paged(&self) -> bool {
         self.live.has_pages()
             || self.tombstones.has_pages()
             || self.by_score.get().is_some_and(|index| index.0.has_pages())
@@ -104,7 +104,7 @@ impl Elements {
         count: usize,
         gc_watermark: Hlc,
     ) -> Option<ElementId> {
-        let mut tombstones = self.tombstones.iter_from(self.tombstones.rank(&first_id)).copied();
+        let mut tombstones = self.tombstones.scan_from(&first_id);
         let purged = Vec::from_iter(
             tombstones.by_ref().take(count).filter(|(_, version)| version.hlc <= gc_watermark),
         );
@@ -190,9 +190,10 @@ impl Elements {
     ) -> ControlFlow<()> {
         let mut metadata = self.metadata_rows().filter(|(_, version, _)| version.hlc >= since);
         metadata.try_for_each(|(id, version, content)| visit(id, version, content))?;
-        self.live.for_each_since(since, &mut |element| {
+        self.live.for_each_since(since, &ElementId::FIRST, &mut |element| {
             visit(element.id, element.version, Some(&element.content))
         })?;
-        self.tombstones.for_each_since(since, &mut |(id, version)| visit(*id, *version, None))
+        self.tombstones
+            .for_each_since(since, &ElementId::FIRST, &mut |(id, version)| visit(*id, *version, None))
     }
 }

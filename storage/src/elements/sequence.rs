@@ -7,6 +7,7 @@
 //! Any node but the root is either *resident* in memory, or *stored* in an immutable [page](super::page) that is
 //! read on demand. As in LMDB, a modified node is written to a new page, so old clones remain valid.
 
+mod cursor;
 mod item;
 mod node;
 mod paging;
@@ -23,6 +24,7 @@ use super::page::{PageId, PageSink, PageSource};
 use crate::error::StorageError;
 use crate::version::Hlc;
 use crate::wire::{Malformed, Reader, put_length_prefixed};
+pub(crate) use cursor::Cursor;
 pub(crate) use item::{Codec, Item, Key};
 pub(crate) use node::NODE_ENTRIES_MAX;
 use node::{Child, LEAF_HEAP_BYTES_MAX, Link, Node};
@@ -102,10 +104,21 @@ impl<T: Item> Sequence<T> {
 
     /// The item with `key`.
     pub(crate) fn get(&self, key: &T::Key) -> Option<&T> {
+        self.locate(key).and_then(|(leaf, index)| self.item_in(leaf, index))
+    }
+
+    /// Applies `read` to the item with `key`. Unlike [`Sequence::get`], keeps nothing in memory afterward.
+    pub(crate) fn with_item<R>(&self, key: &T::Key, read: impl FnOnce(&T) -> R) -> Option<R> {
+        self.locate(key).and_then(|(leaf, index)| leaf.items().get(index).map(read))
+    }
+
+    /// The leaf that has the item with `key`, and the item's index in it.
+    #[inline]
+    fn locate(&self, key: &T::Key) -> Option<(Visited<'_, T>, usize)> {
         let mut search = Search::new(key);
         let leaf = self.find_leaf(|children| children.get(search.select_child(children)))?;
         let (index, is_found) = search.find_item(leaf.items());
-        is_found.then(|| self.item_in(leaf, index))?
+        is_found.then_some((leaf, index))
     }
 
     /// The number of items whose key is less than `key`.
@@ -132,7 +145,7 @@ impl<T: Item> Sequence<T> {
     }
 
     /// Iterates over the items, starting at `rank`. The visited pages stay in memory until this clone of the
-    /// sequence is modified or dropped.
+    /// sequence is modified or dropped, so a long iteration must use [`Sequence::scan`].
     pub(crate) fn iter_from(&self, mut rank: usize) -> Iter<'_, T> {
         let mut iter = Iter { paging: self.paging.as_deref(), leaf: [].iter(), ancestors: Vec::new() };
         let mut next_node = self.root.as_deref();
@@ -145,27 +158,34 @@ impl<T: Item> Sequence<T> {
         iter
     }
 
-    /// Visits, in order, the items whose timestamp is `since` or later. Reads only the pages that have such
-    /// items, and keeps none of them in memory.
+    /// Visits, in order, the items whose timestamp is `since` or later, and whose key follows `after`. Reads only the
+    /// pages that have such items, and keeps none of them in memory.
     pub(crate) fn for_each_since(
         &self,
         since: Hlc,
+        after: &T::Key,
         visit: &mut dyn FnMut(&T) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        self.root.iter().try_for_each(|root| self.visit_subtree(root, since, visit))
+        self.root.iter().try_for_each(|root| self.visit_subtree(root, since, after, visit))
     }
 
     fn visit_subtree(
         &self,
         node: &Node<T>,
         since: Hlc,
+        after: &T::Key,
         visit: &mut dyn FnMut(&T) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        node.items().iter().filter(|item| item.timestamp() >= since).try_for_each(&mut *visit)?;
+        node.items()
+            .iter()
+            .filter(|item| item.timestamp() >= since && item.key() > after)
+            .try_for_each(&mut *visit)?;
         let is_older = |child: &Child<T>| matches!(child.link, Link::Stored(page) if page.newest < since);
-        let mut children = node.children().iter().filter(|child| !is_older(child));
+        let first_index =
+            node.children().partition_point(|child| child.first_key <= *after).saturating_sub(1);
+        let mut children = node.children().iter().skip(first_index).filter(|child| !is_older(child));
         children.try_for_each(|child| {
-            self.visit_subtree(&follow(&child.link, self.paging.as_deref()), since, visit)
+            self.visit_subtree(&follow(&child.link, self.paging.as_deref()), since, after, visit)
         })
     }
 

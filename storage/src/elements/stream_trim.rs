@@ -221,9 +221,9 @@ impl Elements {
             return None;
         }
         let has_own_rank = |id: &ElementId| id.primary_rank() == Some(rank);
-        let deleted = self.tombstones.iter_from(first).take(end - first).map(|(id, _)| *id);
+        let deleted = self.tombstones.scan(first..end).map(|(id, _)| id);
         let deleted: Vec<ElementId> = deleted.filter(has_own_rank).collect();
-        let live_ids = || self.iter(kind, 0).map(|element| element.id).filter(has_own_rank);
+        let live_ids = || self.scan(kind, 0..usize::MAX).map(|element| element.id).filter(has_own_rank);
         // The watermark must never move backward.
         let previous_up_to = previous.map_or(0, TrimWatermark::stream_up_to);
         let (mut up_to, mut live_count, mut trimmed_count) = (previous_up_to, 0, 0);
@@ -274,7 +274,7 @@ impl Elements {
         let by_node = |version: Version| (WriteOrigin::Node(version.node), version.hlc);
         let writes = rank_elements
             .flat_map(|(rank, version)| [(WriteOrigin::Rank(rank), version.hlc), by_node(version)])
-            .chain(self.tombstones.iter_from(0).map(|(_, version)| by_node(*version)))
+            .chain(self.tombstones.scan(0..usize::MAX).map(|(_, version)| by_node(version)))
             .chain(
                 previous
                     .into_iter()
@@ -298,20 +298,8 @@ impl Elements {
             ElementKind::Stream
         };
         let (first, last) = (ElementId { kind, raw: 0 }, ElementId { kind, raw: watermark.stream_up_to() });
-        let live = self.live.iter_from(self.live.rank(&first));
-        let live = live.take_while(|element| element.id <= last);
-        let live =
-            live.filter(|element| self.is_trimmed(element.id, element.version, Some(&element.content)));
-        let live: Vec<ElementId> = live.map(|element| element.id).collect();
-        let tombstones = self
-            .tombstones
-            .iter_from(self.tombstones.rank(&first))
-            .copied()
-            .take_while(|(id, _)| *id <= last);
-        let tombstones: Vec<_> =
-            tombstones.filter(|(id, version)| self.is_trimmed(*id, *version, None)).collect();
-        live.into_iter().for_each(|id| self.remove_live(id));
-        tombstones.into_iter().for_each(|(id, _)| self.remove_tombstone(id));
+        self.drop_trimmed_elements(first, last);
+        self.drop_trimmed_tombstones(first, last);
     }
 }
 

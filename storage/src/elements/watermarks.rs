@@ -134,19 +134,24 @@ impl Elements {
         };
         let middle = if is_right { LIST_MIDDLE } else { LIST_MIDDLE - 1 };
         let (first, last) = range(middle);
-        let live = self.live.iter_from(self.live.rank(&first)).take_while(|element| element.id <= last);
-        let trimmed =
-            live.filter(|element| self.is_trimmed(element.id, element.version, Some(&element.content)));
-        let trimmed: Vec<ElementId> = trimmed.map(|element| element.id).collect();
-        trimmed.into_iter().for_each(|element_id| self.remove_live(element_id));
+        self.drop_trimmed_elements(first, last);
         let (first, last) = range(previous.map_or(middle, TrimWatermark::up_to));
-        let tombstones = self
-            .tombstones
-            .iter_from(self.tombstones.rank(&first))
-            .take_while(|(element_id, _)| *element_id <= last);
-        let trimmed = tombstones.filter(|(element_id, version)| self.is_trimmed(*element_id, *version, None));
-        let trimmed: Vec<ElementId> = trimmed.map(|(element_id, _)| *element_id).collect();
-        trimmed.into_iter().for_each(|element_id| self.remove_tombstone(element_id));
+        self.drop_trimmed_tombstones(first, last);
+    }
+
+    /// Drops the live elements from `first` to `last` that a watermark supersedes.
+    pub(super) fn drop_trimmed_elements(&mut self, first: ElementId, last: ElementId) {
+        let elements = self.live.scan_from(&first).take_while(|element| element.id <= last);
+        let trimmed =
+            elements.filter(|element| self.is_trimmed(element.id, element.version, Some(&element.content)));
+        Vec::from_iter(trimmed.map(|element| element.id)).into_iter().for_each(|id| self.remove_live(id));
+    }
+
+    /// Drops the tombstones from `first` to `last` that a watermark supersedes.
+    pub(super) fn drop_trimmed_tombstones(&mut self, first: ElementId, last: ElementId) {
+        let tombstones = self.tombstones.scan_from(&first).take_while(|(id, _)| *id <= last);
+        let trimmed = tombstones.filter(|(id, version)| self.is_trimmed(*id, *version, None));
+        Vec::from_iter(trimmed.map(|(id, _)| id)).into_iter().for_each(|id| self.remove_tombstone(id));
     }
 
     /// Describes the right or left side of the list, as it will be once the writes in `changes` are applied.
@@ -154,9 +159,8 @@ impl Elements {
     pub fn list_side(&self, is_right: bool, changes: &BTreeMap<ElementId, Option<Element>>) -> ListSide {
         let middle =
             self.live.rank(&ElementId { kind: ElementKind::List, raw: u128::from(LIST_MIDDLE) << 64 });
-        let outward_elements = (0..).map_while(|offset| {
-            self.live.nth(if is_right { middle + offset } else { middle.checked_sub(offset + 1)? })
-        });
+        let mut side = self.live.scan(if is_right { middle..usize::MAX } else { 0..middle });
+        let outward_elements = std::iter::from_fn(|| if is_right { side.next() } else { side.next_back() });
         let mut outward_elements =
             outward_elements.map(|element| element.id).take_while(|id| id.kind == ElementKind::List);
         let first_live = outward_elements.find(|id| !matches!(changes.get(id), Some(None)));

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::Record;
-use crate::elements::{ELEMENT_OVERHEAD_BYTES, Elements, with_page_reads};
+use crate::elements::{DeltaCursor, ELEMENT_OVERHEAD_BYTES, Elements, with_page_reads};
 use crate::error::StorageError;
 use crate::version::Hlc;
 
@@ -23,6 +23,20 @@ impl Record {
     #[inline]
     pub fn is_paged(&self) -> bool {
         self.elements().is_some_and(Elements::is_paged)
+    }
+
+    /// Whether read repair exchanges only [deltas](DeltaCursor) of the record, because it may not fit in memory.
+    pub fn is_repaired_by_deltas(&self) -> bool {
+        self.elements().is_some_and(|elements| elements.is_paged() && elements.is_divisible())
+    }
+
+    /// Reduces a collection to the batch that the encoded `cursor` selects. The result is not paged. May block.
+    pub(crate) fn into_delta(self, cursor: &[u8]) -> Result<Record, StorageError> {
+        let cursor = DeltaCursor::decode(cursor).expect("a cursor is validated when its message is decoded");
+        let Some(elements) = self.elements().filter(|elements| elements.is_divisible()) else {
+            return self.into_resident();
+        };
+        with_page_reads(|| elements.delta(cursor)).map(|batch| self.with_elements(batch))
     }
 
     /// Like [`Record::bytes`], but without the elements of a paged record, which the store accounts for.

@@ -41,6 +41,9 @@ impl Store {
 
     /// Like [`Store::read_unless_large`], but waits for the pages of a large collection, which can take minutes.
     pub fn load(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
+        if let Projection::Delta(cursor) = key.projection {
+            return self.load(key.with_projection(Projection::Whole))?.into_delta(cursor);
+        }
         let record = self.read_unless_large(key, true)?.map_or_else(|| self.load_large(key), Ok)?;
         self.incomplete_slots.check(iter::once(key.slot())).map(|()| record)
     }
@@ -124,6 +127,10 @@ impl Store {
         tier: Tier,
         strings: IncludeStrings,
     ) -> Result<Option<Record>, StorageError> {
+        if let Projection::Delta(_) = key.projection {
+            // A delta can take long to find, so it is left to `load`.
+            return Ok(None);
+        }
         let lookup = self.cache.get(key);
         // Record only client reads in the statistics for eviction. Background tasks never use `Tier::Memory`.
         if tier == Tier::Memory && self.access_stats.is_enabled() && !matches!(lookup, Lookup::Absent) {

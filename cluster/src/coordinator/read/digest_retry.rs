@@ -11,6 +11,8 @@
 //! which match once that read has repaired the replicas. A node that has just restarted would otherwise fetch
 //! and merge the same collection once for each client.
 
+use gyre_storage::Projection;
+
 use super::{ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
 use crate::coordinator::shell::OpId;
@@ -51,10 +53,12 @@ pub(crate) struct LargeFetch {
 impl ReadRound {
     /// Requests the digests from all replicas again if a retry is due. Returns `true` if the read should keep
     /// waiting for matching digests, and `false` if it should fetch the records. Digests are retried only if
-    /// this node is a replica and its own record is large.
+    /// this node is a replica and the record is large.
     pub(super) fn retry_digests(&mut self, cx: &mut Context<'_>) -> bool {
         let large_bytes = cx.env.config.large_record_bytes;
-        let is_large = |reply: &ReplicaReply| reply.record().is_some_and(|local| local.bytes() > large_bytes);
+        let is_large = |reply: &ReplicaReply| {
+            reply.record().is_some_and(|local| local.bytes() > large_bytes || self.needs_deltas(cx))
+        };
         let local = self.replicas.owner_index_of(cx.env.config.node);
         let Some(local) = local.filter(|&index| self.replies.get(index).is_some_and(is_large)) else {
             return false;
@@ -67,7 +71,8 @@ impl ReadRound {
                 return true;
             }
         }
-        if self.has_found_divergence && self.try_begin_fetch(cx) {
+        let uses_deltas = cx.key.projection == Projection::Whole && self.needs_deltas(cx);
+        if self.has_found_divergence && !uses_deltas && self.try_begin_fetch(cx) {
             return false;
         }
         if std::mem::take(&mut self.digest_retries.has_timer_fired) {
@@ -78,11 +83,13 @@ impl ReadRound {
             let has_changed = self.save_digests();
             let is_time_limit_reached =
                 now >= self.started_at + cx.env.config.request_timeout / RETRY_TIME_DIVISOR;
-            if paused_at.is_some()
-                && (!has_changed || is_time_limit_reached || self.lacks_fallback_rows(local, cx.key))
-            {
-                self.has_found_divergence = true;
-                if self.try_begin_fetch(cx) {
+            self.has_found_divergence |= paused_at.is_some()
+                && (!has_changed || is_time_limit_reached || self.lacks_fallback_rows(local, cx.key));
+            if self.has_found_divergence {
+                if let Some(record) = self.local_record(cx).filter(|_| uses_deltas) {
+                    self.must_fetch_whole =
+                        !self.continue_delta_repair(cx, record, paused_at.unwrap_or(self.started_at));
+                } else if self.try_begin_fetch(cx) {
                     return false;
                 }
             }

@@ -17,7 +17,9 @@ impl RmwOp {
         match cx.key.projection {
             Projection::WholeIfReady => Action::SetProjection(self.group.element_ids(&self.rmw)),
             Projection::Elements(_) => Action::SetProjection(None),
-            Projection::Whole => Action::fail(Failure::LargeCollection),
+            Projection::Whole | Projection::WholeUnlessPaged | Projection::Delta(_) => {
+                Action::fail(Failure::LargeCollection)
+            }
         }
     }
 

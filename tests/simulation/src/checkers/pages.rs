@@ -11,7 +11,9 @@ pub(crate) struct PageChecker {
 impl PageChecker {
     /// Checks `record`, which `store` on `node` has just returned for `key`.
     pub(crate) fn check(&mut self, node: usize, store: &Store, key: KeyRef<'_>, record: &Record) {
-        if matches!(key.projection, Projection::Elements(_)) || store.needs_full_scan(key) {
+        if matches!(key.projection, Projection::Elements(_) | Projection::Delta(_))
+            || store.needs_full_scan(key)
+        {
             return;
         }
         let Ok(rows) = store.read_rows(key) else { return };

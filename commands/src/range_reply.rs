@@ -1,0 +1,128 @@
+//! Replies that list a range of a collection's elements, such as those of `HGETALL` and `ZRANGE`.
+//!
+//! The range of a paged collection can be larger than memory. Such a *long reply* is produced in pieces, from a
+//! snapshot, as fast as the client reads it.
+
+use gyre_protocol::{Reply, Resp, Writer};
+use gyre_storage::{Element, ElementScan};
+
+/// The approximate size of a piece, in bytes. A reply that takes more memory than this is long.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The type of a reply, and the function that converts an element to one of its items.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RangeFormat {
+    Array(fn(&Element) -> Reply),
+    Set(fn(&Element) -> Reply),
+    /// The function computes the value for the element's name.
+    Map(fn(&Element) -> Reply),
+    /// Like `Map`, for a [`Reply::Pairs`].
+    Pairs(fn(&Element) -> Reply),
+}
+
+/// A reply whose elements have yet to be read. Its methods may read pages, so they must be called within
+/// [`gyre_storage::with_page_reads`].
+#[derive(Clone, Debug)]
+pub struct RangeReply {
+    elements: ElementScan,
+    format: RangeFormat,
+    is_header_written: bool,
+}
+
+impl RangeReply {
+    pub(crate) fn new(elements: ElementScan, format: RangeFormat) -> RangeReply {
+        RangeReply { elements, format, is_header_written: false }
+    }
+
+    /// Whether the reply should be produced in pieces.
+    pub(crate) fn is_long(&self) -> bool {
+        self.memory_bytes(PIECE_BYTES) > PIECE_BYTES
+    }
+
+    /// Approximately the memory that the whole reply would take. Stops counting beyond `bytes_max`.
+    pub(crate) fn memory_bytes(&self, bytes_max: usize) -> usize {
+        let (mut bytes, mut elements) =
+            (self.elements.len() * size_of::<(Reply, Reply)>(), self.elements.clone());
+        while bytes <= bytes_max
+            && let Some(element) = elements.next()
+        {
+            bytes += match self.format {
+                RangeFormat::Array(item) | RangeFormat::Set(item) => item(&element).memory_bytes(),
+                RangeFormat::Map(_) | RangeFormat::Pairs(_) => element.name().len() + element.value().len(),
+            };
+        }
+        bytes
+    }
+
+    /// The whole reply.
+    pub(crate) fn into_reply(self) -> Reply {
+        let pair = |value: fn(&Element) -> Reply| {
+            move |element: Element| (Reply::bulk(element.name()), value(&element))
+        };
+        match self.format {
+            RangeFormat::Array(item) => Reply::Array(self.elements.map(|element| item(&element)).collect()),
+            RangeFormat::Set(item) => Reply::Set(self.elements.map(|element| item(&element)).collect()),
+            RangeFormat::Map(value) => Reply::Map(self.elements.map(pair(value)).collect()),
+            RangeFormat::Pairs(value) => Reply::Pairs(self.elements.map(pair(value)).collect()),
+        }
+    }
+
+    /// Appends the next piece of the encoded reply to `out`. Returns the rest of the reply, if any.
+    pub fn write_piece(mut self, out: &mut Vec<u8>, resp: Resp) -> Option<RangeReply> {
+        let bytes_max = out.len() + PIECE_BYTES;
+        if !std::mem::replace(&mut self.is_header_written, true) {
+            let (writer, len) = (&mut Writer::new(out, resp), self.elements.len());
+            match self.format {
+                RangeFormat::Set(_) => writer.set(len),
+                RangeFormat::Map(_) => writer.map(len),
+                RangeFormat::Pairs(_) if resp == Resp::Two => writer.array(2 * len),
+                RangeFormat::Array(_) | RangeFormat::Pairs(_) => writer.array(len),
+            }
+        }
+        while out.len() < bytes_max {
+            let (element, writer) = (self.elements.next()?, &mut Writer::new(out, resp));
+            match self.format {
+                RangeFormat::Array(item) | RangeFormat::Set(item) => item(&element).write(writer),
+                RangeFormat::Map(value) | RangeFormat::Pairs(value) => {
+                    if matches!((self.format, resp), (RangeFormat::Pairs(_), Resp::Three)) {
+                        writer.array(2);
+                    }
+                    writer.bulk(element.name());
+                    value(&element).write(writer);
+                }
+            }
+        }
+        Some(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_storage::{ElementId, ElementKind, Elements, Hlc, Version};
+
+    use super::*;
+
+    #[test]
+    fn the_pieces_of_a_reply_are_short_and_add_up_to_the_whole_reply() {
+        let (mut elements, version) = (Elements::default(), Version { hlc: Hlc(1), node: 1 });
+        for name in (0..3_000_u32).map(u32::to_be_bytes) {
+            let id = ElementId::from_name(ElementKind::Hash, &name);
+            elements.overwrite(id, version, Some(&Element::new(id, version, &name, &name.repeat(50))));
+        }
+        let formats = [RangeFormat::Array, RangeFormat::Set, RangeFormat::Map, RangeFormat::Pairs];
+        for format in formats.map(|format| format(|element| Reply::bulk(element.value()))) {
+            for (resp, len) in [(Resp::Two, 3_000), (Resp::Three, 3_000), (Resp::Three, 0)] {
+                let reply = RangeReply::new(elements.scan(ElementKind::Hash, 0..len), format);
+                assert_eq!(reply.is_long(), len > 0);
+                let (mut rest, mut pieces, mut whole) = (Some(reply.clone()), Vec::new(), Vec::new());
+                while let Some(reply) = rest {
+                    let start = pieces.len();
+                    rest = reply.write_piece(&mut pieces, resp);
+                    assert!(pieces.len() - start < PIECE_BYTES + 300);
+                }
+                reply.into_reply().write(&mut Writer::new(&mut whole, resp));
+                assert!(pieces == whole, "{format:?} in {resp:?}");
+            }
+        }
+    }
+}

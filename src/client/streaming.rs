@@ -1,0 +1,178 @@
+//! Sends [long replies](gyre_commands::RangeReply) in pieces, so that they need not fit in memory.
+//!
+//! A replica of the key reads it at the client's consistency level, and keeps a *cursor* into that snapshot. The
+//! client's node requests the next piece once the socket has accepted the previous one. RESP cannot report an error
+//! in the middle of a reply, so the connection is closed if the replica fails after the first piece.
+//!
+//! ```text
+//! request   read-range open  (db, level, RESP version) command key argument …
+//!           read-range next  cursor
+//!           read-range close cursor
+//! response  piece | cursor u64 LE, which is 0 after the last piece
+//! ```
+
+use std::num::NonZeroU64;
+use std::rc::Rc;
+use std::time::Duration;
+
+use gyre_cluster::coordinator::ReadMode;
+use gyre_cluster::level::Level;
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_commands::rmw::key_view;
+use gyre_commands::table::find_collection_command;
+use gyre_commands::{CollectionCommand, CommandError, CommandResult, QueryReply};
+use gyre_protocol::{Reply, Resp, Writer};
+use gyre_storage::{KeyRef, with_page_reads};
+
+use crate::client::context::outcome_error;
+use crate::client::pipeline::PendingCommand;
+use crate::client::rpc;
+use crate::client::shared::reply_cursors::{CURSOR_IDLE_TIME_MAX, ReplyCursor, ReplyCursors};
+use crate::client::state::{CommandContext, Connection, ReplyPosition};
+use crate::worker::Worker;
+use crate::worker::disk::blocking;
+
+/// The name of the RPC.
+pub const READ_RANGE: &[u8] = b"read-range";
+const OPEN: &[u8] = b"open";
+const NEXT: &[u8] = b"next";
+const CLOSE: &[u8] = b"close";
+
+/// The bounds of the exponential backoff with which a reply waits for its client.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
+
+/// A read-only command on one collection.
+pub struct Query<'a> {
+    pub command: CollectionCommand,
+    pub key: &'a [u8],
+    pub args: &'a [&'a [u8]],
+}
+
+/// Runs `query`, and sends its reply to the client. Returns an empty reply, with which the caller must complete the
+/// command, or an error if nothing was sent.
+pub async fn send_reply(cx: &CommandContext, position: ReplyPosition, query: Query<'_>) -> CommandResult {
+    let done = Ok(Reply::Raw(Vec::new()));
+    let Some(connection) = cx.connections().get(position.connection_index) else { return done };
+    let wait = || wait_for_socket(cx, &connection, position.sequence);
+    let Some(PendingCommand { resp, is_suppressed: false, .. }) = wait().await else { return done };
+    let (key, level) = (KeyRef::new(cx.db(), query.key), cx.levels().read_level());
+    let primary = cx
+        .worker()
+        .inspect(|core| core.primary_of(key, level.quorum_mode).filter(|_| !core.is_replica_of(key)));
+    let replica = primary.unwrap_or(cx.node().id);
+    let options = [key.db, level.to_byte(), u8::from(resp == Resp::Three)];
+    let open = [&[READ_RANGE, OPEN, &options, query.command.name.as_bytes(), key.key], query.args].concat();
+    let (mut piece, mut cursor) =
+        call(cx, replica, &open).await.ok_or(Failure::Timeout { needed: 1, acked: 0 })?;
+    while let Ok(Some(_)) = tokio::time::timeout(CURSOR_IDLE_TIME_MAX, wait()).await {
+        cx.connections().with_session(cx.worker(), connection.index, |session, _| {
+            session.pipeline.write_piece(&piece, cursor == 0);
+        });
+        if cursor == 0 {
+            return done;
+        }
+        let Some(next) = call(cx, replica, &[READ_RANGE, NEXT, &cursor.to_le_bytes()]).await else { break };
+        (piece, cursor) = next;
+    }
+    if !connection.is_closed() {
+        let client = connection.session.borrow().settings.id;
+        tracing::warn!(
+            client,
+            "closing a client in the middle of a long reply: it is not reading, or the replica has failed"
+        );
+        connection.close();
+    }
+    call(cx, replica, &[READ_RANGE, CLOSE, &cursor.to_le_bytes()]).await;
+    done
+}
+
+/// Waits until the command with the number `sequence` may write a piece. Returns `None` if its connection is closed.
+async fn wait_for_socket(
+    cx: &CommandContext,
+    connection: &Connection,
+    sequence: u32,
+) -> Option<PendingCommand> {
+    let mut interval = POLL_INTERVAL_MIN;
+    while !connection.is_closed() {
+        {
+            let pipeline = &mut connection.session.borrow_mut().pipeline;
+            let (command, _) = pipeline.pending(sequence)?;
+            if pipeline.accepts_piece(sequence) {
+                return Some(command);
+            }
+            pipeline.stop_holding_output();
+        }
+        cx.connections().queue_for_flush(connection);
+        cx.worker().schedule_tick_end();
+        tokio::time::sleep(interval).await;
+        interval = POLL_INTERVAL_MAX.min(2 * interval);
+    }
+    None
+}
+
+/// Sends `request` to `replica`, which may be this node. Returns the piece and the cursor.
+async fn call(cx: &CommandContext, replica: NodeId, request: &[&[u8]]) -> Option<(Vec<u8>, u64)> {
+    let mut response = if replica == cx.node().id {
+        serve(cx.worker(), &cx.shared().reply_cursors, request).await?
+    } else {
+        rpc::call(cx.worker(), replica, request, []).await?
+    };
+    let (piece, &cursor) = response.split_last_chunk()?;
+    response.truncate(piece.len());
+    Some((response, u64::from_le_bytes(cursor)))
+}
+
+/// Returns the response to `request`; `None` if the request is malformed, if its cursor has expired, or if a page
+/// is unreadable.
+pub async fn serve(worker: &Rc<Worker>, cursors: &ReplyCursors, request: &[&[u8]]) -> Option<Vec<u8>> {
+    let take = |id: &[u8]| cursors.take(NonZeroU64::new(u64::from_le_bytes(id.try_into().ok()?))?);
+    let (mut response, rest) = match *request {
+        [READ_RANGE, OPEN, &[db, level, is_resp3], name, key, ref args @ ..] => {
+            let query = Query { command: find_collection_command(name)?, key, args };
+            let resp = if is_resp3 == 0 { Resp::Two } else { Resp::Three };
+            let reply = run_query(worker, db, Level::from_byte(level)?, query).await;
+            match reply.unwrap_or_else(|error| QueryReply::Whole(error.into())) {
+                QueryReply::Long(reply) => next_piece((*reply, resp)).await?,
+                QueryReply::Whole(reply) => {
+                    let mut piece = Vec::new();
+                    reply.write(&mut Writer::new(&mut piece, resp));
+                    (piece, None)
+                }
+            }
+        }
+        [READ_RANGE, NEXT, id] => next_piece(take(id)?).await?,
+        [READ_RANGE, CLOSE, id] => take(id).map(|_| (Vec::new(), None))?,
+        _ => return None,
+    };
+    response.extend(rest.map_or(0, |rest| cursors.insert(rest).get()).to_le_bytes());
+    Some(response)
+}
+
+async fn run_query(
+    worker: &Rc<Worker>,
+    db: u8,
+    level: Level,
+    query: Query<'_>,
+) -> Result<QueryReply, CommandError> {
+    let key = KeyRef::new(db, query.key);
+    let read =
+        worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, level));
+    let view = match read.await {
+        Outcome::Record(record) => key_view(&record, worker.now().wall, 0),
+        other => return Err(outcome_error(other)),
+    };
+    let (command, args) = (query.command, Vec::from_iter(query.args.iter().map(|arg| arg.to_vec())));
+    blocking(move || with_page_reads(|| command.query(view, &Vec::from_iter(args.iter().map(Vec::as_slice)))))
+        .await?
+}
+
+async fn next_piece((reply, resp): ReplyCursor) -> Option<(Vec<u8>, Option<ReplyCursor>)> {
+    let read = move || {
+        let mut piece = Vec::new();
+        let rest = with_page_reads(|| reply.write_piece(&mut piece, resp)).ok()?;
+        Some((piece, rest.map(|rest| (rest, resp))))
+    };
+    blocking(read).await
+}

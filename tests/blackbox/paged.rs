@@ -1,0 +1,122 @@
+//! Collections that are larger than the `memory` setting.
+
+use std::ops::Range;
+
+use crate::support::client::encode_line;
+use crate::support::cluster::peer_bytes;
+use crate::support::{Client, Cluster, Reply, eventually_equals};
+
+const MEMORY_FLAGS: [&str; 2] = ["--memory", "32mb"];
+/// 1.25 × `memory` + 64 MiB.
+const RESIDENT_BYTES_MAX: u64 = 104 << 20;
+const VALUE_BYTES: usize = 1_000;
+/// Only read repair can update a stale replica. Collections of more than 64 KiB are paged.
+const NO_REPAIR_FLAGS: [&str; 6] =
+    ["--max-hint-bytes", "0", "--repair-interval", "0", "--row-cache-size", "1mb"];
+
+fn value(number: usize) -> String {
+    format!("{number:0>VALUE_BYTES$}")
+}
+
+/// Runs `command` with the arguments of each of `numbers`, a hundred at a time.
+fn fill(client: &mut Client, command: &str, numbers: Range<usize>, arguments: impl Fn(usize) -> String) {
+    for batch in Vec::from_iter(numbers).chunks(100) {
+        let arguments = Vec::from_iter(batch.iter().copied().map(&arguments));
+        client.run(&format!("{command} {}", arguments.join(" "))).integer();
+    }
+}
+
+fn assert_values(reply: Reply, numbers: impl Iterator<Item = usize>) {
+    assert!(reply.array().into_iter().map(Reply::text).eq(numbers.map(value)));
+}
+
+#[test]
+fn a_list_of_ten_times_the_memory_is_searched_and_returned_in_bounded_memory() {
+    const LEN: usize = 340_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    fill(&mut client, "RPUSH list", 0..LEN, value);
+    assert_eq!(client.run(&format!("LPOS list {} RANK -1", value(7))), Reply::Integer(7));
+    assert_eq!(client.run(&format!("LREM list 0 {}", value(0))), Reply::Integer(1));
+    assert_values(client.run("LRANGE list 0 -1"), 1..LEN);
+    let peak = cluster.nodes[0].peak_memory_bytes();
+    assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MiB", peak >> 20);
+}
+
+/// One of the four nodes is not a replica.
+#[test]
+fn long_replies_keep_their_order_in_pipelines_transactions_and_scripts_on_every_node() {
+    const LEN: usize = 2_000;
+    let cluster = Cluster::start_with(4, &NO_REPAIR_FLAGS);
+    fill(&mut cluster.client(0), "ZADD z", 0..LEN, |number| format!("{number} {}", value(number)));
+    for mut client in cluster.clients() {
+        let lines = "ZCARD z; ZRANGE z 0 -1; PING; ZREVRANGE z 0 -6; ZADD z -1 x; ZREM z x; MULTI; ZRANGE z 0 -1; EXEC; \
+                     EVAL return(redis.call('zrange','z',0,-1)) 0";
+        let replies = client.pipeline(&Vec::from_iter(lines.split("; ").map(String::from)));
+        assert_values(replies[1].clone(), 0..LEN);
+        assert_values(replies[3].clone(), (5..LEN).rev());
+        assert_values(replies[8].clone().array().remove(0), 0..LEN);
+        assert_values(replies[9].clone(), 0..LEN);
+    }
+}
+
+#[test]
+fn a_slow_client_receives_a_snapshot_that_no_push_message_interrupts() {
+    const LEN: usize = 30_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let (mut reader, mut writer) = (cluster.client(0), cluster.client(0));
+    fill(&mut writer, "RPUSH list", 0..LEN, value);
+    reader.run("HELLO 3");
+    reader.run("SUBSCRIBE news");
+    reader.send_raw(&encode_line("LRANGE list 0 -1")).unwrap();
+    eventually_equals("the reply has begun", &true, || {
+        writer.info("stats", "total_net_output_bytes").parse::<usize>().unwrap() > 1 << 20
+    });
+    assert_eq!(writer.run("PUBLISH news hello"), Reply::Integer(1));
+    assert_eq!(writer.run("DEL list"), Reply::Integer(1));
+    assert_values(reader.receive().unwrap(), 0..LEN);
+    assert!(format!("{:?}", reader.receive().unwrap()).contains(&format!("{:?}", Reply::bulk("hello"))));
+}
+
+/// Each node is stale once, so one of them is the key's primary.
+#[test]
+fn read_repair_transfers_only_the_writes_that_a_replica_has_missed() {
+    const LEN: usize = 10_000;
+    let mut cluster = Cluster::start_with(3, &NO_REPAIR_FLAGS);
+    let mut client = cluster.client(0);
+    client.run("CONSISTENCY ALL");
+    fill(&mut client, "RPUSH list", 0..LEN, value);
+    for stale in 0..3 {
+        cluster.nodes[stale].terminate();
+        let mut client = cluster.client((stale + 1) % 3);
+        assert_eq!(client.run("RPOP list"), Reply::bulk(&value(LEN - 1 + stale)));
+        fill(&mut client, "RPUSH list", LEN - 1 + stale..LEN + 1 + stale, value);
+        cluster.nodes[stale].restart();
+        cluster.wait_until_ready();
+        let mut clients = cluster.clients();
+        let bytes_before = peer_bytes(&mut clients);
+        for level in ["ALL", "ONE"] {
+            clients[stale].run(&format!("CONSISTENCY {level}"));
+            assert_values(clients[stale].run("LRANGE list -4 -1"), LEN - 3 + stale..LEN + 1 + stale);
+        }
+        let bytes = peer_bytes(&mut clients) - bytes_before;
+        assert!(bytes < LEN * VALUE_BYTES / 2, "{bytes} bytes to repair node {stale}");
+    }
+}
+
+#[test]
+fn read_repair_copies_a_collection_that_a_replica_has_missed_entirely() {
+    const LEN: usize = 6_000;
+    let mut cluster = Cluster::start_with(3, &NO_REPAIR_FLAGS);
+    for stale in 0..3 {
+        cluster.nodes[stale].terminate();
+        fill(&mut cluster.client((stale + 1) % 3), &format!("RPUSH {{list}}{stale}"), 0..LEN, value);
+        cluster.nodes[stale].restart();
+        cluster.wait_until_ready();
+        let mut client = cluster.client(stale);
+        for level in ["ALL", "ONE"] {
+            client.run(&format!("CONSISTENCY {level}"));
+            assert_values(client.run(&format!("LRANGE {{list}}{stale} 0 -1")), 0..LEN);
+        }
+    }
+}
