@@ -30,6 +30,8 @@ enum KeyBytes {
     Heap(Box<[u8]>),
 }
 
+impl Eq for KeyBuf {}
+
 impl PartialEq for KeyBuf {
     fn eq(&self, other: &KeyBuf) -> bool {
         self.key() == other.key()

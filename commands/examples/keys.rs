@@ -4,7 +4,7 @@
 
 use std::io::{self, BufRead, Write};
 
-use gyre_commands::{Combiner, CommandEnv, CommandError, CommandResult, KeyView, table};
+use gyre_commands::{Combiner, CommandEnv, CommandError, CommandResult, KeyView, MultiKeyResult, table};
 use gyre_protocol::Reply;
 
 #[path = "../src/testing/keys.rs"]

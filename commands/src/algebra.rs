@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{Element, ElementId, ElementKind};
+use itertools::Itertools;
 
 use crate::args::{is_keyword, parse_at_least, parse_element_count};
 use crate::collection::CollectionCommand;
@@ -15,6 +16,7 @@ use crate::error::CommandError;
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::{all_sources, destination_and_sources};
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::{counted_keys, key, keys};
 use crate::spec::{CommandSpec, Group, Handler, Lookups};
 use crate::{KeyPositions, MultiKeyResult};
@@ -90,12 +92,12 @@ pub(crate) const MEMBER_IDS: CollectionCommand = CollectionCommand::internal("gy
 
 /// `SINTER key …`.
 fn sinter(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
-    Ok(reply_with(intersect(&set_sources(keys)?)))
+    Ok(reply_with(keys, intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERSTORE destination key …`.
 fn sinterstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
-    Ok(store_as_set(intersect(&set_sources(keys)?)))
+    Ok(MultiKeyResult::store(keys, ElementKind::Set, intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
@@ -126,35 +128,27 @@ pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CommandError> {
 
 /// `SUNION key …`.
 fn sunion(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
-    Ok(reply_with(union(&set_sources(keys)?)))
+    Ok(reply_with(keys, union(&set_sources(keys)?)))
 }
 
 /// `SUNIONSTORE destination key …`.
 fn sunionstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
-    Ok(store_as_set(union(&set_sources(keys)?)))
+    Ok(MultiKeyResult::store(keys, ElementKind::Set, union(&set_sources(keys)?)))
 }
 
 /// `SDIFF key …`: the members of the first set that are in no other set.
 fn sdiff(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
-    Ok(reply_with(diff(&set_sources(keys)?)))
+    Ok(reply_with(keys, diff(&set_sources(keys)?)))
 }
 
 /// `SDIFFSTORE destination key …`.
 fn sdiffstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
-    Ok(store_as_set(diff(&set_sources(keys)?)))
+    Ok(MultiKeyResult::store(keys, ElementKind::Set, diff(&set_sources(keys)?)))
 }
 
 /// A result that replies with `members`, and stores nothing.
-fn reply_with(members: impl Iterator<Item = Element>) -> MultiKeyResult {
-    MultiKeyResult::reply_only(Reply::Set(members.map(|member| Reply::bulk(member.name())).collect()))
-}
-
-/// A result that stores `members` as a set at the destination key, and replies with the size of that set.
-fn store_as_set(members: impl Iterator<Item = Element>) -> MultiKeyResult {
-    MultiKeyResult::store_and_count(
-        ElementKind::Set,
-        members.map(|member| (member.name().to_vec(), Vec::new())),
-    )
+fn reply_with(keys: &[KeyView], members: impl Iterator<Item = Element>) -> MultiKeyResult {
+    MultiKeyResult::list(keys, members, RangeFormat::Set(|member| Reply::bulk(member.name())))
 }
 
 /// Finds the positions of the keys in arguments of the form `numkeys key … [options]`.
@@ -211,10 +205,8 @@ pub(crate) fn intersect(sources: &[SourceKey<'_>]) -> impl Iterator<Item = Eleme
 
 /// The union: one element for each name in any source.
 fn union(sources: &[SourceKey<'_>]) -> impl Iterator<Item = Element> {
-    let mut elements: Vec<Element> = sources.iter().copied().flat_map(SourceKey::iter).collect();
-    elements.sort_by_key(|element| element.id.raw);
-    elements.dedup_by_key(|element| element.id.raw);
-    elements.into_iter()
+    let merged = sources.iter().copied().map(SourceKey::iter).kmerge_by(|one, other| one.id < other.id);
+    merged.dedup_by(|one, other| one.id == other.id)
 }
 
 /// The difference: elements of the first source whose names are in no other source.
@@ -255,9 +247,8 @@ mod tests {
     }
 
     fn stored_members(result: MultiKeyResult) -> BTreeSet<u8> {
-        let stored = result.new_collection.unwrap().elements;
-        assert_eq!(result.reply, Reply::count(stored.len()));
-        stored.into_iter().map(|(name, _)| name[0]).collect()
+        let MultiKeyResult::Store(stored) = result else { panic!("nothing is stored") };
+        stored.elements.map(|member| member.name()[0]).collect()
     }
 
     #[test]
@@ -291,7 +282,7 @@ mod tests {
         for command in COMMANDS {
             let result =
                 (command.combiner().unwrap().run)(&[empty_key_view(1), hash.clone()], &[b"2", b"a", b"b"]);
-            assert_eq!(result, Err(CommandError::WRONG_TYPE), "{}", command.name);
+            assert_eq!(result.err(), Some(CommandError::WRONG_TYPE), "{}", command.name);
         }
     }
 
@@ -305,7 +296,7 @@ mod tests {
             prop_assert_eq!(stored_members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);
             prop_assert_eq!(stored_members(sdiffstore(&keys, &[]).unwrap()), &(&a - &b) - &c);
             let args = [&b"3"[..], b"a", b"b", b"c", b"limit", &limit.to_string().into_bytes()];
-            prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, Reply::count(common.len().min(limit)));
+            prop_assert_eq!(sintercard(&keys, &args).unwrap().into_reply(), Reply::count(common.len().min(limit)));
             prop_assert_eq!(stored_members(sinterstore(&keys, &[]).unwrap()), common);
         }
     }

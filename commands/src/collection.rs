@@ -60,6 +60,17 @@ pub enum QueryReply {
     Long(Box<RangeReply>),
 }
 
+impl QueryReply {
+    /// Builds `reply`, unless it is long and was computed from a paged collection.
+    pub(crate) fn of(reply: RangeReply, is_paged: bool) -> QueryReply {
+        if is_paged && reply.is_long() {
+            QueryReply::Long(Box::new(reply))
+        } else {
+            QueryReply::Whole(reply.into_reply())
+        }
+    }
+}
+
 /// The internal command `gyre.defer`, which precedes a read that is sent to the primary. That read then fails with
 /// [`CommandError::LongReply`] instead of building a long reply.
 pub(crate) const DEFER: CollectionCommand = CollectionCommand::internal("gyre.defer", |key, _| {

@@ -8,14 +8,13 @@ use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{ElementId, ElementKind, Record};
 
 use crate::algebra::{MEMBER_IDS, PROBE, parse_limit};
-use crate::collection::{CollectionCommand, encode_command, single_result};
+use crate::collection::CollectionCommand;
 use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::key_view::KeyView;
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Keyspace, finish_reply, query_primary};
 use crate::multi_key::{Combiner, MultiKeyResult, SourceScan};
-use crate::operation::Rmw;
 use crate::records::Records;
 use crate::replace::replace;
 use crate::score;
@@ -29,28 +28,37 @@ const REPEATED_MEMBERS_MAX: usize = 4 << 20;
 /// The maximum number of members that one [`PROBE`] looks up. The request holds a 16-byte ID per member.
 const PROBE_MEMBERS_MAX: usize = 16 << 10;
 
+/// If the outer source of a [`semi_join`] has more members than this, the other sources are fetched instead of probed,
+/// because the results of probes stay in memory.
+const PROBED_MEMBERS_MAX: usize = 4 * PROBE_MEMBERS_MAX;
+
 /// Runs a command that reads several keys and may store its result in a destination key, such as
 /// `SUNIONSTORE`.
 pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedArgs) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(1).collect();
     let keys = (command.key_positions)(&argv)?;
     let sources = argv.get(keys.sources.clone()).unwrap_or_default();
+    let run = async |views: Vec<KeyView>| {
+        let views = Vec::from_iter(views.into_iter().map(|view| view.offloaded(cx.spill_space())));
+        read_pages(cx, &argv, move |args| (command.run)(&views, args)).await
+    };
     let output = {
         let footprint = Footprint::default();
         footprint.add_values(cx, sources.len() * size_of::<KeyView>())?;
         let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
         check_repeated_sources(&records)?;
         if !records.distinct_records().iter().any(Record::is_summary) {
-            let views = Vec::from_iter(records.iter().map(|record| collection_of(record, cx)));
-            read_pages(cx, &argv, move |args| (command.run)(&views, args)).await?
+            run(records.iter().map(|record| collection_of(record, cx)).collect()).await?
         } else if !cx.is_in_transaction() {
             // At least one source is large and remote, so only its summary was read. Run as a transaction,
             // which the executor moves to a node that stores such a source.
             return Ok(cx.run_as_transaction(args).await);
         } else if let [source] = sources {
             // The only source is remote, so its primary runs the whole command and returns the result.
-            let reply = query_primary(cx, COMBINE, source, &Vec::from_iter(args.from(0))).await?;
-            MultiKeyResult::unpack(reply).ok_or(CommandError::MALFORMED_REPLY)?
+            match query_primary(cx, COMBINE, source, &Vec::from_iter(args.from(0))).await? {
+                Reply::Null => run(vec![collection_of(&cx.read(cx.db(), source).await?, cx)]).await?,
+                reply => MultiKeyResult::unpack(reply).ok_or(CommandError::MALFORMED_REPLY)?,
+            }
         } else {
             // A dry run finds wrong types and invalid options before any member is transferred.
             (command.run)(&Vec::from_iter(records.iter().map(|record| placeholder(cx, record))), &argv)?;
@@ -58,26 +66,18 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
                 let limit = parse_limit(argv.get(keys.sources.end..).unwrap_or_default())?;
                 return count_intersection(cx, sources, &records, limit).await.map(Reply::count);
             }
-            let views = semi_join(cx, command.scan, sources, &records, &footprint).await?;
-            read_pages(cx, &argv, move |args| (command.run)(&views, args)).await?
+            run(semi_join(cx, command.scan, sources, &records, &footprint).await?).await?
         }
     };
     let destination = keys.destination.and_then(|index| argv.get(index).copied());
-    if let (Some(destination), Some(collection)) = (destination, output.new_collection) {
-        replace(cx, (cx.db(), destination), false, None, collection).await?;
+    match output {
+        MultiKeyResult::Reply(reply) => finish_reply(cx, reply).await,
+        MultiKeyResult::Store(collection) => {
+            let (count, destination) =
+                (collection.elements.len(), destination.ok_or(CommandError::MALFORMED_REPLY)?);
+            replace(cx, (cx.db(), destination), false, None, collection).await.map(|_| Reply::count(count))
+        }
     }
-    Ok(output.reply)
-}
-
-/// Runs the read-only `command` on the primary of `key`.
-async fn query_primary(
-    cx: &impl Keyspace,
-    command: CollectionCommand,
-    key: &[u8],
-    args: &[&[u8]],
-) -> CommandResult {
-    let commands = &encode_command(command.name.as_bytes(), args);
-    single_result(cx.read_on_primary(key, &Rmw::Collection { commands }).await?)
 }
 
 /// The view that represents `record` in the dry run of `combine`. It has the same type as `record`, and one
@@ -119,6 +119,7 @@ async fn semi_join(
         if !record.is_summary()
             || scan == SourceScan::All
             || key == outer_key
+            || len(outer_record) > PROBED_MEMBERS_MAX
             || len(record) < len(outer_record)
         {
             views.push(full_view(key, record).await?);

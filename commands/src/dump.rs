@@ -1,34 +1,82 @@
 //! Conversion between collections and values in Redis's dump format (RDB), for `DUMP` and `RESTORE`.
 
-use gyre_rdb::Value;
-use gyre_storage::{Element, ElementKind, UnixMillis};
+use gyre_rdb::{PayloadWriter, Value};
+use gyre_storage::{Element, ElementKind, ElementScan, Sorter, SpillSpace, UnixMillis};
+use itertools::Itertools;
 
 use crate::error::CommandError;
 use crate::limits::{check_group_or_consumer_name, check_pending_name_bytes};
+use crate::multi_key::{list_element, named_element};
+use crate::range_reply::{LongReply, PIECE_BYTES};
 use crate::{KeyView, NewCollection, score, stream};
 
 /// The collection in `key` as an RDB value, or `None` if the key holds no collection.
 pub fn to_rdb(key: &KeyView) -> Option<Value> {
-    let name = |element: &Element| element.name().to_vec();
-    let value = |element: &Element| element.value().to_vec();
-    let has_elements_of = |kind: ElementKind| key.len(kind) > 0;
-    Some(match () {
-        () if has_elements_of(ElementKind::Hash) => {
-            Value::Hash(key.scan_all(ElementKind::Hash).map(|field| (name(&field), value(&field))).collect())
+    Parts::new(key.clone()).map(|mut parts| parts.next(usize::MAX).0)
+}
+
+/// The reply to `DUMP` for the collection in `key`. Its first pieces are empty, because the length of the payload
+/// must be measured first.
+pub(crate) fn long_dump_reply(key: KeyView) -> Option<LongReply> {
+    let (mut parts, mut writer) = (Parts::new(key)?, PayloadWriter::default());
+    let mut unmeasured_parts = Some(parts.clone());
+    Some(LongReply::new(move |out, _| {
+        if let Some((part, is_last)) = unmeasured_parts.as_mut().map(|parts| parts.next(PIECE_BYTES)) {
+            if let Some(length) = writer.measure(&part, is_last) {
+                out.extend_from_slice(format!("${length}\r\n").as_bytes());
+                unmeasured_parts = None;
+            }
+            return false;
         }
-        () if has_elements_of(ElementKind::Set) => {
-            Value::Set(key.scan_all(ElementKind::Set).map(|member| name(&member)).collect())
+        let (part, is_last) = parts.next(PIECE_BYTES);
+        writer.write(out, &part, is_last);
+        if is_last {
+            out.extend_from_slice(b"\r\n");
         }
-        () if has_elements_of(ElementKind::SortedSet) => {
-            let members = key.elements().scan_by_score(0..usize::MAX);
-            Value::SortedSet(members.map(|member| (name(&member), member.score())).collect())
-        }
-        () if has_elements_of(ElementKind::List) => {
-            Value::List(key.scan_all(ElementKind::List).map(|element| value(&element)).collect())
-        }
-        () if has_elements_of(ElementKind::Stream) => Value::Stream(stream::to_rdb(key)),
-        () => return None,
-    })
+        is_last
+    }))
+}
+
+/// Converts a collection to RDB values, a few elements at a time.
+#[derive(Clone)]
+struct Parts {
+    key: KeyView,
+    kind: ElementKind,
+    elements: ElementScan,
+}
+
+impl Parts {
+    fn new(key: KeyView) -> Option<Parts> {
+        let kind = key.elements().kind()?;
+        let elements = match kind {
+            ElementKind::SortedSet => key.elements().scan_by_score(0..usize::MAX),
+            ElementKind::Stream => key.scan_all(ElementKind::StreamEntry),
+            _ => key.scan_all(kind),
+        };
+        Some(Parts { key, kind, elements })
+    }
+
+    /// The next part, of about `bytes_max` bytes, and whether it is the last one.
+    fn next(&mut self, bytes_max: usize) -> (Value, bool) {
+        let mut bytes = 0;
+        let elements = Vec::from_iter(self.elements.by_ref().take_while_inclusive(|element| {
+            bytes += element.memory_bytes();
+            bytes < bytes_max
+        }));
+        let (name, value) =
+            (|element: &Element| element.name().to_vec(), |element: &Element| element.value().to_vec());
+        let (items, is_last) = (elements.iter(), self.elements.len() == 0);
+        let part = match self.kind {
+            ElementKind::Hash => Value::Hash(items.map(|field| (name(field), value(field))).collect()),
+            ElementKind::Set => Value::Set(items.map(name).collect()),
+            ElementKind::SortedSet => {
+                Value::SortedSet(items.map(|member| (name(member), member.score())).collect())
+            }
+            ElementKind::List => Value::List(items.map(value).collect()),
+            _ => Value::Stream(stream::to_rdb(&elements, is_last.then_some(&self.key))),
+        };
+        (part, is_last)
+    }
 }
 
 /// If `value` is a stream, checks that it is within Gyre's limits on the names of consumer groups and
@@ -54,20 +102,52 @@ pub fn check_restorable(value: &Value) -> Result<(), CommandError> {
 /// Converts `value` to a collection that can be stored with [`replace_args`](crate::replace_args). `now` is
 /// the current time. If `value` is a string rather than a collection, returns the string as the `Err`.
 pub fn from_rdb(value: Value, now: UnixMillis) -> Result<NewCollection, Vec<u8>> {
-    let unnamed = |value: Vec<u8>| (Vec::new(), value);
-    let without_value = |name: Vec<u8>| (name, Vec::new());
-    let (kind, elements) = match value {
-        Value::String(string) => return Err(string),
-        Value::List(elements) => (ElementKind::List, elements.into_iter().map(unnamed).collect()),
-        Value::Set(members) => (ElementKind::Set, members.into_iter().map(without_value).collect()),
-        Value::Hash(fields) => (ElementKind::Hash, fields),
-        Value::SortedSet(members) => {
-            let member = |(name, score)| (name, score::encode(score).to_vec());
-            (ElementKind::SortedSet, members.into_iter().map(member).collect())
-        }
-        Value::Stream(stream) => (ElementKind::Stream, stream::from_rdb(&stream, now)),
-    };
-    Ok(NewCollection { kind, elements })
+    CollectionBuilder::new(&SpillSpace::default(), now).finish(value)
+}
+
+/// Like [`from_rdb`], for a value that is [decoded in parts](gyre_rdb::restore_in_parts).
+pub(crate) struct CollectionBuilder<'a> {
+    space: &'a SpillSpace,
+    now: UnixMillis,
+    sorter: Sorter,
+}
+
+impl CollectionBuilder<'_> {
+    pub(crate) fn new(space: &SpillSpace, now: UnixMillis) -> CollectionBuilder<'_> {
+        CollectionBuilder { space, now, sorter: Sorter::by_id(space) }
+    }
+
+    /// Adds the elements of `part`, and returns the type of the collection, or else the string that `part` holds.
+    pub(crate) fn add(&mut self, part: Value) -> Result<ElementKind, Vec<u8>> {
+        use ElementKind::{Hash, List, Set, SortedSet, Stream};
+        let (kind, elements): (_, &mut dyn Iterator<Item = Element>) = match part {
+            Value::String(string) => return Err(string),
+            Value::List(values) => (List, &mut values.into_iter().map(|value| list_element(&value))),
+            Value::Set(names) => (Set, &mut names.into_iter().map(|name| named_element(Set, &name, b""))),
+            Value::Hash(fields) => {
+                (Hash, &mut fields.into_iter().map(|(name, value)| named_element(Hash, &name, &value)))
+            }
+            Value::SortedSet(members) => (
+                SortedSet,
+                &mut members
+                    .into_iter()
+                    .map(|(name, score)| named_element(SortedSet, &name, &score::encode(score))),
+            ),
+            Value::Stream(stream) => (Stream, &mut stream::from_rdb(&stream, self.now)),
+        };
+        elements.for_each(|element| self.sorter.push(element));
+        Ok(kind)
+    }
+
+    /// Adds the last part. Of several elements with the same name or stream ID, the last one wins.
+    #[expect(clippy::result_large_err, reason = "`coalesce` returns both items in `Err`")]
+    pub(crate) fn finish(mut self, last_part: Value) -> Result<NewCollection, Vec<u8>> {
+        let kind = self.add(last_part)?;
+        let elements = self.sorter.sort([]).coalesce(|one, next| {
+            if one.id == next.id && kind != ElementKind::List { Ok(next) } else { Err((one, next)) }
+        });
+        Ok(NewCollection { kind, elements: ElementScan::spool(self.space, elements) })
+    }
 }
 
 #[cfg(test)]

@@ -6,9 +6,15 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
-use gyre_storage::{ElementKind, KeyRef, UnixMillis, with_cached_pages, with_page_reads};
+use gyre_storage::{
+    ElementKind, KeyRef, SpillSpace, UnixMillis, with_cached_pages, with_page_reads, with_scan_limit,
+};
 
 use crate::error::CommandError;
+use crate::range_reply::LongReply;
+
+/// The [scan limit](with_scan_limit) up to which a command computes its result on the event loop.
+const INLINE_LEAVES_MAX: usize = 256;
 
 /// One attempt to serve a blocking command. Its result is `None` if there is nothing to read yet.
 pub type TryServeFuture<'a> = LocalBoxFuture<'a, Result<Option<Reply>, CommandError>>;
@@ -52,6 +58,20 @@ pub trait Environment {
 
     /// The memory that all requests in progress share.
     fn memory_budget(&self) -> &Arc<MemoryBudget>;
+
+    /// Where intermediate results are kept that do not fit in memory.
+    fn spill_space(&self) -> &SpillSpace;
+
+    /// Whether the client can receive the command's reply in pieces. A script cannot.
+    fn can_defer_reply(&self) -> bool {
+        false
+    }
+
+    /// Returns the [`Reply::Deferred`] that the command must return in place of its reply. Requires
+    /// [`Environment::can_defer_reply`].
+    fn defer_reply(&self, _reply: LongReply) -> Reply {
+        unreachable!("this environment cannot defer replies")
+    }
 
     /// Whether the command is part of a transaction.
     fn is_in_transaction(&self) -> bool;
@@ -129,7 +149,7 @@ pub async fn offload<T: Send + 'static>(
     result.map_err(CommandError::from).inspect_err(|error| cx.abort_transaction(error))?
 }
 
-/// Runs `read` at once if the pages that it needs are in memory, and [offloads](offload) it otherwise.
+/// Runs `read` at once if it is short and the pages that it needs are in memory, and [offloads](offload) it otherwise.
 ///
 /// # Errors
 /// The same as for [`offload`].
@@ -138,7 +158,7 @@ pub async fn read_pages<T: Send + 'static>(
     args: &[&[u8]],
     read: impl Fn(&[&[u8]]) -> Result<T, CommandError> + Send + 'static,
 ) -> Result<T, CommandError> {
-    if let Some(result) = with_cached_pages(|| read(args)) {
+    if let Some(result) = with_scan_limit(INLINE_LEAVES_MAX, || with_cached_pages(|| read(args))).flatten() {
         return result;
     }
     let args = Vec::from_iter(args.iter().map(|arg| arg.to_vec()));

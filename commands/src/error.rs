@@ -26,6 +26,10 @@ pub enum CommandError {
     /// The reply of a read is [long](crate::RangeReply), and the caller has asked to produce such a reply in pieces.
     #[error("ERR internal error: the reply is too long to be produced at once")]
     LongReply,
+    /// The command has had no effect, because it is too large for an event loop. It must run again in a transaction,
+    /// which can offload it to a disk thread, and can commit its rows in chunks.
+    #[error("ERR internal error: the command is too large to run outside a transaction")]
+    NeedsOffload,
 }
 
 impl CommandError {
@@ -49,10 +53,13 @@ impl CommandError {
     }
 }
 
-/// The only storage errors that reach a command are those of reading a page.
+/// The only storage errors that reach a command are those of reading a page and of using a spill file.
 impl From<gyre_storage::StorageError> for CommandError {
-    fn from(_: gyre_storage::StorageError) -> Self {
-        CommandError::UNREADABLE_PAGE
+    fn from(error: gyre_storage::StorageError) -> Self {
+        let gyre_storage::StorageError::Full { detail } = error else { return CommandError::UNREADABLE_PAGE };
+        text_error(format!(
+            "MISCONF the command needs temporary disk space, and nothing was written ({detail}): split it, or retry later"
+        ))
     }
 }
 

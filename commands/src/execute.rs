@@ -26,13 +26,17 @@ use crate::value::value_reply;
 pub async fn execute(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -> CommandResult {
     let mut command = pin!(dispatch(cx, spec, args));
     let guarded_poll = |task: &mut Context<'_>| {
-        with_page_reads(|| command.as_mut().poll(task)).unwrap_or_else(|_| {
+        with_page_reads(|| command.as_mut().poll(task)).unwrap_or_else(|error| {
             // The command may have done only some of its writes.
-            cx.abort_transaction(&CommandError::UNREADABLE_PAGE);
-            Poll::Ready(Err(CommandError::UNREADABLE_PAGE))
+            let error = error.into();
+            cx.abort_transaction(&error);
+            Poll::Ready(Err(error))
         })
     };
-    poll_fn(guarded_poll).await
+    match poll_fn(guarded_poll).await {
+        Err(CommandError::NeedsOffload) if !cx.is_in_transaction() => Ok(cx.run_as_transaction(args).await),
+        result => result,
+    }
 }
 
 async fn dispatch(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -> CommandResult {

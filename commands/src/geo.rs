@@ -13,7 +13,7 @@ use crate::error::{CommandError, CommandResult, text_error};
 use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
 use crate::key_view::KeyView;
 use crate::multi_key::destination_and_one_source;
-use crate::sorted_set::{KIND, ZaddOptions, add_members, name_and_score, store_as_sorted_set};
+use crate::sorted_set::{KIND, ZaddOptions, add_members, store_as_sorted_set, with_score};
 use crate::spec::key_spec::{key, key_after, keys};
 use crate::spec::{CommandSpec, Group, Handler, Lookups, Traits};
 use crate::{KeyPositions, MultiKeyResult};
@@ -163,7 +163,7 @@ fn geopos(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `GEOSEARCH key center shape [options]`, where `center` is `FROMMEMBER member` or `FROMLONLAT longitude
 /// latitude`, and `shape` is `BYRADIUS radius unit` or `BYBOX width height unit`.
 fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    Ok(run_geosearch(key, args, None)?.reply)
+    Ok(run_geosearch(key, args, None)?.into_reply())
 }
 
 /// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
@@ -187,7 +187,7 @@ fn run_geosearch(
 
 /// `GEORADIUS_RO key longitude latitude radius unit [options]`.
 fn georadius(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    Ok(search_from_point(key, args, false)?.reply)
+    Ok(search_from_point(key, args, false)?.into_reply())
 }
 
 /// Runs `GEORADIUS`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
@@ -205,7 +205,7 @@ fn search_from_point(key: &KeyView, args: &[&[u8]], may_store: bool) -> Result<M
 
 /// `GEORADIUSBYMEMBER_RO key member radius unit [options]`.
 fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    Ok(search_from_member(key, args, false)?.reply)
+    Ok(search_from_member(key, args, false)?.into_reply())
 }
 
 /// Runs `GEORADIUSBYMEMBER`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
@@ -381,10 +381,10 @@ impl Search {
                 found.map(|found| self.format_match(found)).collect(),
             )),
             Some(StoredScores::Positions) => {
-                store_as_sorted_set(found.map(|(member, _, _)| name_and_score(member)))
+                store_as_sorted_set(key, found.map(|(member, _, _)| member.clone()))
             }
             Some(StoredScores::Distances) => {
-                store_as_sorted_set(found.map(|(member, _, distance)| (member.name(), distance)))
+                store_as_sorted_set(key, found.map(|(member, _, distance)| with_score(member, distance)))
             }
         })
     }

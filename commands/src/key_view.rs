@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use gyre_storage::hyperloglog::HyperLogLog;
 use gyre_storage::{
-    Element, ElementId, ElementKind, Elements, Hlc, LIST_MIDDLE, Patch, Record, SHARED_RANK, StreamTrim,
-    UnixMillis, Version, outer_position,
+    Element, ElementId, ElementKind, ElementScan, Elements, Hlc, LIST_MIDDLE, Patch, Record, SHARED_RANK,
+    SpillSpace, StreamTrim, UnixMillis, Version, outer_position,
 };
 
 use crate::error::CommandError;
@@ -95,6 +95,10 @@ pub struct KeyView {
     /// Whether a [long reply](RangeReply) fails with [`CommandError::LongReply`], and is kept in `long_reply`.
     pub(crate) defers_long_reply: bool,
     pub(crate) long_reply: Option<Box<RangeReply>>,
+    /// Set if the command may take long. See [`KeyView::offloaded`].
+    spill_space: Option<SpillSpace>,
+    /// The elements that an offloaded command has removed in bulk. Only [`KeyView::len`] reflects their removal.
+    pub(crate) bulk_removal: Option<Box<ElementScan>>,
 }
 
 impl KeyView {
@@ -111,6 +115,8 @@ impl KeyView {
             is_touched: false,
             defers_long_reply: false,
             long_reply: None,
+            spill_space: None,
+            bulk_removal: None,
         }
     }
 
@@ -134,6 +140,9 @@ impl KeyView {
                     .entry(watermark_id)
                     .and_modify(|previous| *previous = outer_position(*previous, position))
                     .or_insert(position);
+                if outer_position(position, id.halves().0) != position {
+                    patch.delete(id);
+                }
             } else {
                 patch.delete(id);
             }
@@ -403,11 +412,6 @@ impl KeyView {
         }
         let index = (length > 0).then(|| self.random_below(length))?;
         self.elements.with_changes().nth(kind, index).cloned()
-    }
-
-    /// Removes all elements of `kind`.
-    pub fn clear(&mut self, kind: ElementKind) {
-        self.remove_scanned(self.scan_all(kind));
     }
 
     pub(crate) fn set_random_seed(&mut self, seed: u64) {

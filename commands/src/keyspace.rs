@@ -10,7 +10,7 @@ use crate::environment::{Environment, offload, read_pages};
 use crate::error::{CommandError, CommandResult, Failure};
 use crate::footprint::Footprint;
 use crate::gather::gather;
-use crate::operation::{Rmw, RmwReply, key_view, put_command};
+use crate::operation::{BulkWrite, Rmw, RmwReply, key_view, put_command};
 
 /// A key and its value.
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
@@ -33,6 +33,9 @@ pub trait Keyspace: Environment + Sized {
 
     /// Runs a read-modify-write on the key's primary.
     async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError>;
+
+    /// Adds `write` to the transaction. Fails with [`CommandError::NeedsOffload`] outside a transaction.
+    async fn write_bulk(&self, db: u8, key: &[u8], write: BulkWrite) -> Result<(), CommandError>;
 
     /// Like [`Keyspace::read`], but for a large collection, may return only a
     /// [summary](Record::encode_summary), which has the type, expiry and length, but no elements. A string is
@@ -110,6 +113,13 @@ pub trait Keyspace: Environment + Sized {
             record => query_record(self, command, record?, args).await,
         };
         match result {
+            // The primary has declined to build the reply.
+            Err(CommandError::LongReply) if self.is_in_transaction() => {
+                Box::pin(async {
+                    query_record(self, command, Keyspace::read(self, self.db(), key).await?, args).await
+                })
+                .await
+            }
             Err(CommandError::LongReply) => Box::pin(self.stream_reply(command, key, args)).await,
             result => result,
         }
@@ -117,7 +127,7 @@ pub trait Keyspace: Environment + Sized {
 }
 
 /// Runs the read-only `command` on the primary of `key`, so that the collection need not be fetched.
-async fn query_primary(
+pub(crate) async fn query_primary(
     cx: &impl Keyspace,
     command: CollectionCommand,
     key: &[u8],
@@ -126,15 +136,16 @@ async fn query_primary(
     let commands = &mut Vec::new();
     if let ElementAccess::Random = command.elements {
         put_command(commands, SEED.name.as_bytes(), [&cx.random_seed().to_le_bytes()[..]].into_iter());
-    } else if matches!(command.elements, ElementAccess::Any) && cx.can_stream_reply() {
+    } else if matches!(command.elements, ElementAccess::Any)
+        && (cx.can_stream_reply() || cx.is_in_transaction())
+    {
         put_command(commands, DEFER.name.as_bytes(), std::iter::empty());
     }
     put_command(commands, command.name.as_bytes(), args.iter().copied());
     single_result(cx.read_on_primary(key, &Rmw::Collection { commands }).await?)
 }
 
-/// Runs the read-only `command` on `record`. Builds a long reply only if it cannot be streamed and fits in the
-/// memory budget.
+/// Runs the read-only `command` on `record`.
 async fn query_record(
     cx: &impl Keyspace,
     command: CollectionCommand,
@@ -143,8 +154,17 @@ async fn query_record(
 ) -> CommandResult {
     let (now, seed) = (cx.now(), cx.random_seed());
     match read_pages(cx, args, move |args| command.query(key_view(&record, now, seed), args)).await? {
-        QueryReply::Whole(reply) => Ok(reply),
         QueryReply::Long(_) if cx.can_stream_reply() => Err(CommandError::LongReply),
+        reply => finish_reply(cx, reply).await,
+    }
+}
+
+/// Converts `reply` to the result of its command. Builds a long reply only if it cannot be deferred, and fits in the
+/// memory budget.
+pub(crate) async fn finish_reply(cx: &dyn Environment, reply: QueryReply) -> CommandResult {
+    match reply {
+        QueryReply::Whole(reply) => Ok(reply),
+        QueryReply::Long(reply) if cx.can_defer_reply() => Ok(cx.defer_reply((*reply).into())),
         QueryReply::Long(reply) => {
             let (footprint, bytes_max) = (Footprint::default(), cx.memory_budget().bytes_max());
             let (bytes, reply) = offload(cx, move || Ok((reply.memory_bytes(bytes_max), reply))).await?;
@@ -170,6 +190,7 @@ pub trait DynKeyspace: Environment {
         expiry: Option<UnixMillis>,
     ) -> Boxed<'a, ()>;
     fn rmw<'a>(&'a self, db: u8, key: &'a [u8], rmw: &'a Rmw<'a>) -> Boxed<'a, RmwReply>;
+    fn write_bulk<'a>(&'a self, db: u8, key: &'a [u8], write: BulkWrite) -> Boxed<'a, ()>;
     fn read_many<'a>(&'a self, keys: &'a [&'a [u8]], footprint: &'a Footprint) -> Boxed<'a, Vec<Record>>;
     fn write_many<'a>(&'a self, pairs: &'a [Pair<'a>]) -> Boxed<'a, ()>;
     fn query<'a>(
@@ -209,6 +230,10 @@ impl<K: Keyspace> DynKeyspace for K {
 
     fn rmw<'a>(&'a self, db: u8, key: &'a [u8], rmw: &'a Rmw<'a>) -> Boxed<'a, RmwReply> {
         Box::pin(Keyspace::rmw(self, db, key, rmw))
+    }
+
+    fn write_bulk<'a>(&'a self, db: u8, key: &'a [u8], write: BulkWrite) -> Boxed<'a, ()> {
+        Box::pin(Keyspace::write_bulk(self, db, key, write))
     }
 
     fn read_many<'a>(&'a self, keys: &'a [&'a [u8]], footprint: &'a Footprint) -> Boxed<'a, Vec<Record>> {

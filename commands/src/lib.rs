@@ -62,7 +62,7 @@ pub use execute::execute;
 pub use key_view::{CommandEnv, End, KeyView, actor};
 pub use keyspace::{DynKeyspace, Keyspace, Pair};
 pub use multi_key::{Combiner, KeyPositions, MultiKeyHandler, MultiKeyResult, NewCollection};
-pub use range_reply::RangeReply;
+pub use range_reply::{LongReply, RangeReply};
 pub use replace::replace_args;
 pub use sort::{SortLookup, SortOptions, SortResult};
 pub use spec::{CommandSpec, Flags, Handler, KeyEnv, KeyFlags, KeyOp, ServerCommand, Traits};

@@ -4,10 +4,12 @@
 use std::ops::Range;
 
 use gyre_protocol::Reply;
-use gyre_storage::ElementKind;
+use gyre_storage::{Element, ElementId, ElementKind, ElementScan, SpillSpace, Version};
 
+use crate::collection::QueryReply;
 use crate::error::CommandError;
 use crate::key_view::KeyView;
+use crate::range_reply::{RangeFormat, RangeReply};
 
 /// The handler of a multi-key command. `sources` are the keys that it reads, and `args` are all of the
 /// command's arguments, including the key names.
@@ -45,30 +47,56 @@ pub struct KeyPositions {
 }
 
 /// The result of a multi-key command.
-#[derive(Clone, Debug, PartialEq)]
-pub struct MultiKeyResult {
-    pub reply: Reply,
-    /// The new value of the destination key, or `None` if the command stores nothing.
-    pub new_collection: Option<NewCollection>,
+#[derive(Debug)]
+pub enum MultiKeyResult {
+    Reply(QueryReply),
+    /// The new value of the destination key. The reply is the number of its elements.
+    Store(NewCollection),
 }
 
 /// A collection to store at a destination key. If the collection has no elements, the key is deleted instead.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct NewCollection {
     pub kind: ElementKind,
-    /// The name and value of each element.
-    pub elements: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The elements, in ID order. Their versions are ignored, and so are the IDs of list elements.
+    pub elements: ElementScan,
+}
+
+/// A field or member for a [`NewCollection`].
+pub(crate) fn named_element(kind: ElementKind, name: &[u8], value: &[u8]) -> Element {
+    Element::new(ElementId::from_name(kind, name), Version::ZERO, name, value)
+}
+
+/// A list element for a [`NewCollection`].
+pub(crate) fn list_element(value: &[u8]) -> Element {
+    Element::new(ElementId { kind: ElementKind::List, raw: 0 }, Version::ZERO, b"", value)
+}
+
+/// Where a command on `sources` keeps its intermediate results.
+pub(crate) fn spill_space(sources: &[KeyView]) -> SpillSpace {
+    sources.first().map(KeyView::spill_space).unwrap_or_default()
 }
 
 impl MultiKeyResult {
-    /// Encodes the result for another node, as the array `reply [kind [name value …]]`.
+    /// Encodes the result for another node, as the array `reply` or `nil kind [name value …]`.
     pub(crate) fn pack(self) -> Reply {
-        let mut items = vec![self.reply];
-        if let Some(NewCollection { kind, elements }) = self.new_collection {
-            items.push(Reply::bulk([kind as u8]));
-            items.extend(elements.into_iter().flat_map(|(name, value)| [name, value]).map(Reply::Bulk));
+        Reply::Array(match self {
+            MultiKeyResult::Reply(_) => vec![self.into_reply()],
+            MultiKeyResult::Store(NewCollection { kind, elements }) => {
+                let elements =
+                    elements.flat_map(|element| [element.name(), element.value()].map(Reply::bulk));
+                [Reply::Null, Reply::bulk([kind as u8])].into_iter().chain(elements).collect()
+            }
+        })
+    }
+
+    /// The whole reply.
+    pub fn into_reply(self) -> Reply {
+        match self {
+            MultiKeyResult::Reply(QueryReply::Whole(reply)) => reply,
+            MultiKeyResult::Reply(QueryReply::Long(reply)) => reply.into_reply(),
+            MultiKeyResult::Store(collection) => Reply::count(collection.elements.len()),
         }
-        Reply::Array(items)
     }
 
     /// Decodes the output of [`MultiKeyResult::pack`].
@@ -79,25 +107,37 @@ impl MultiKeyResult {
         let mut next = || if let Reply::Bulk(bytes) = items.next()? { Some(bytes) } else { None };
         let Some(code) = next() else { return Some(MultiKeyResult::reply_only(reply)) };
         let kind = ElementKind::from_code(*code.first()?)?;
-        let elements = std::iter::from_fn(|| next().zip(next())).collect();
-        Some(MultiKeyResult { reply, new_collection: Some(NewCollection { kind, elements }) })
+        let elements = Vec::from_iter(std::iter::from_fn(|| Some(named_element(kind, &next()?, &next()?))));
+        elements
+            .is_sorted_by(|one, next| one.id < next.id)
+            .then(|| MultiKeyResult::store(&[], kind, elements))
     }
 
     /// A result that consists only of `reply`. Nothing is stored.
     pub(crate) fn reply_only(reply: Reply) -> MultiKeyResult {
-        MultiKeyResult { reply, new_collection: None }
+        MultiKeyResult::Reply(QueryReply::Whole(reply))
     }
 
-    /// The result of a command that stores `elements` as a new collection, and replies with their number.
-    pub(crate) fn store_and_count(
-        kind: ElementKind,
-        elements: impl Iterator<Item = (Vec<u8>, Vec<u8>)>,
+    /// A reply that lists `elements`, which are computed from `sources`.
+    pub(crate) fn list(
+        sources: &[KeyView],
+        elements: impl Iterator<Item = Element>,
+        format: RangeFormat,
     ) -> MultiKeyResult {
-        let elements: Vec<_> = elements.collect();
-        MultiKeyResult {
-            reply: Reply::count(elements.len()),
-            new_collection: Some(NewCollection { kind, elements }),
-        }
+        let reply = RangeReply::new(ElementScan::spool(&spill_space(sources), elements), format);
+        MultiKeyResult::Reply(QueryReply::of(reply, sources.iter().any(KeyView::is_paged)))
+    }
+
+    /// A result that stores `elements`, which are computed from `sources` and are in ID order.
+    pub(crate) fn store(
+        sources: &[KeyView],
+        kind: ElementKind,
+        elements: impl IntoIterator<Item = Element>,
+    ) -> MultiKeyResult {
+        MultiKeyResult::Store(NewCollection {
+            kind,
+            elements: ElementScan::spool(&spill_space(sources), elements),
+        })
     }
 }
 

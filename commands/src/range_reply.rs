@@ -3,11 +3,62 @@
 //! The range of a paged collection can be larger than memory. Such a *long reply* is produced in pieces, from a
 //! snapshot, as fast as the client reads it.
 
+use std::collections::VecDeque;
+
 use gyre_protocol::{Reply, Resp, Writer};
 use gyre_storage::{Element, ElementScan};
 
 /// The approximate size of a piece, in bytes. A reply that takes more memory than this is long.
-const PIECE_BYTES: usize = 256 << 10;
+pub(crate) const PIECE_BYTES: usize = 256 << 10;
+
+/// Appends a piece to the buffer, and returns whether it was the last one.
+type WritePiece = dyn FnMut(&mut Vec<u8>, Resp) -> bool + Send;
+
+/// A reply that is encoded in pieces.
+pub struct LongReply(Box<WritePiece>);
+
+impl LongReply {
+    pub(crate) fn new(write_piece: impl FnMut(&mut Vec<u8>, Resp) -> bool + Send + 'static) -> LongReply {
+        LongReply(Box::new(write_piece))
+    }
+
+    /// An array of `items`.
+    pub fn array(mut items: VecDeque<LongReply>) -> LongReply {
+        let mut unwritten_len = Some(items.len());
+        LongReply::new(move |out, resp| {
+            unwritten_len.take().into_iter().for_each(|len| Writer::new(out, resp).array(len));
+            while out.len() < PIECE_BYTES && items.pop_front_if(|item| item.write_piece(out, resp)).is_some()
+            {
+            }
+            items.is_empty()
+        })
+    }
+
+    /// Appends the next piece, which may be empty, to `out`. Returns whether it was the last one. May block, and must be
+    /// called within [`gyre_storage::with_page_reads`].
+    pub fn write_piece(&mut self, out: &mut Vec<u8>, resp: Resp) -> bool {
+        self.0(out, resp)
+    }
+}
+
+impl From<Reply> for LongReply {
+    fn from(reply: Reply) -> LongReply {
+        LongReply::new(move |out, resp| {
+            reply.write(&mut Writer::new(out, resp));
+            true
+        })
+    }
+}
+
+impl From<RangeReply> for LongReply {
+    fn from(reply: RangeReply) -> LongReply {
+        let mut rest = Some(reply);
+        LongReply::new(move |out, resp| {
+            rest = rest.take().and_then(|rest| rest.write_piece(out, resp));
+            rest.is_none()
+        })
+    }
+}
 
 /// The type of a reply, and the function that converts an element to one of its items.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +119,7 @@ impl RangeReply {
     }
 
     /// Appends the next piece of the encoded reply to `out`. Returns the rest of the reply, if any.
-    pub fn write_piece(mut self, out: &mut Vec<u8>, resp: Resp) -> Option<RangeReply> {
+    fn write_piece(mut self, out: &mut Vec<u8>, resp: Resp) -> Option<RangeReply> {
         let bytes_max = out.len() + PIECE_BYTES;
         if !std::mem::replace(&mut self.is_header_written, true) {
             let (writer, len) = (&mut Writer::new(out, resp), self.elements.len());

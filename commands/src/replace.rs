@@ -2,16 +2,17 @@
 //! `COPY`, `SORT … STORE` and similar commands. Clients cannot call it directly.
 
 use gyre_protocol::Reply;
-use gyre_storage::{ElementKind, Record, UnixMillis};
+use gyre_storage::{ElementKind, UnixMillis};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::collection::CollectionCommand;
+use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::{Footprint, abort_with_limit_error};
 use crate::key_view::{End, KeyView};
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
-use crate::operation::{Rmw, limits};
+use crate::operation::{BulkWrite, Rmw, limits};
 use crate::stream;
 use crate::value::write_in_db;
 
@@ -21,6 +22,9 @@ pub(crate) const REPLACE: CollectionCommand =
 /// The overhead that [`replace`] counts against the memory budget for each element that it writes, in
 /// addition to the bytes of the element's name and value.
 const ELEMENT_OVERHEAD_BYTES: usize = 128;
+
+/// A collection with at most this many elements is written in one row, however long the elements are.
+const FEW_ELEMENTS: usize = 4;
 
 /// Builds the arguments for a `gyre.replace` command that stores `collection` at a key and sets the key's
 /// expiry to `expiry`. If `only_if_absent` is true, the command leaves an existing key unchanged.
@@ -32,7 +36,10 @@ pub fn replace_args(
     let condition = if only_if_absent { "nx" } else { "" };
     let expiry = expiry.map_or(String::new(), |expires_at| expires_at.0.to_string());
     let leading_args = [condition.into(), expiry.into_bytes(), vec![collection.kind as u8]];
-    let elements = collection.elements.into_iter().flat_map(|(name, value)| [name, value]);
+    let elements = collection.elements.flat_map(|element| match collection.kind {
+        ElementKind::Stream => stream::pack_element(&element).into(),
+        _ => [element.name().to_vec(), element.value().to_vec()],
+    });
     leading_args.into_iter().chain(elements).collect()
 }
 
@@ -52,7 +59,9 @@ fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     if key.is_string() {
         return Err(CommandError::WRONG_TYPE);
     }
-    ElementKind::TYPES.into_iter().chain([ElementKind::StreamEntry]).for_each(|kind| key.clear(kind));
+    key.remove_scanned(
+        ElementKind::TYPES.map(|kind| key.elements().scan_collection(kind)).into_iter().flatten(),
+    )?;
     for pair in elements.chunks(2) {
         if let &[name, value] = pair {
             match kind {
@@ -72,7 +81,7 @@ fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `only_if_absent` is true and the key exists, leaves the key unchanged and returns `false`.
 ///
 /// Replacing a string takes two writes, so it requires a transaction. Without one, the call fails with
-/// `WRONGTYPE` and has no effect.
+/// `WRONGTYPE` and has no effect. A large collection also requires a transaction: see [`CommandError::NeedsOffload`].
 pub(crate) async fn replace(
     cx: &dyn DynKeyspace,
     to: (u8, &[u8]),
@@ -80,7 +89,7 @@ pub(crate) async fn replace(
     expiry: Option<UnixMillis>,
     collection: NewCollection,
 ) -> Result<bool, CommandError> {
-    if collection.elements.is_empty() {
+    if collection.elements.len() == 0 {
         cx.rmw(to.0, to.1, &Rmw::Delete).await?;
         return Ok(true);
     }
@@ -88,11 +97,26 @@ pub(crate) async fn replace(
     // that string would already have been deleted (see below) when the primary rejects the collection.
     limits::check_collection(to.1, collection.elements.len())
         .map_err(|error| abort_with_limit_error(cx, error.into()))?;
+    let (len, inline_collection) = (collection.elements.len(), collection.clone());
+    let bytes_max = if len <= FEW_ELEMENTS { usize::MAX } else { cx.spill_space().inline_bytes_max() };
+    let inline_args = read_pages(cx, &[], move |_| {
+        let mut sizes = inline_collection.elements.clone().map(|element| element.memory_bytes());
+        let spare_bytes = sizes.try_fold(bytes_max, usize::checked_sub);
+        Ok(spare_bytes.map(|_| replace_args(only_if_absent, expiry, inline_collection.clone())))
+    });
+    let Some(args) = inline_args.await? else {
+        if only_if_absent && cx.read_metadata(to.0, to.1).await?.is_live(cx.now()) {
+            return Ok(false);
+        }
+        return cx
+            .write_bulk(to.0, to.1, BulkWrite::replace(collection.elements, expiry))
+            .await
+            .map(|()| true);
+    };
+    drop(collection);
     let footprint = Footprint::default();
-    footprint
-        .add_value(cx, collection.elements.iter().map(|(name, value)| name.len() + value.len()).sum())?;
-    footprint.add_values(cx, collection.elements.len() * ELEMENT_OVERHEAD_BYTES)?;
-    let args = replace_args(only_if_absent, expiry, collection);
+    footprint.add_value(cx, args.iter().map(Vec::len).sum())?;
+    footprint.add_values(cx, len * ELEMENT_OVERHEAD_BYTES)?;
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     if cx.is_in_transaction() && !only_if_absent {
         // Delete the old value first, which takes one tombstone whatever its type and size. `REPLACE` alone
@@ -101,19 +125,4 @@ pub(crate) async fn replace(
     }
     let result = write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await?;
     Ok(result == Reply::Ok)
-}
-
-/// The elements of `record`, in the form that [`replace`] takes.
-pub(crate) fn contents(record: &Record, kind: ElementKind) -> NewCollection {
-    let scan =
-        |kind| record.elements().into_iter().flat_map(move |elements| elements.scan(kind, 0..usize::MAX));
-    let elements = if kind == ElementKind::Stream {
-        scan(kind)
-            .chain(scan(ElementKind::StreamEntry))
-            .map(|element| stream::pack_element(&element))
-            .collect()
-    } else {
-        scan(kind).map(|element| (element.name().to_vec(), element.value().to_vec())).collect()
-    };
-    NewCollection { kind, elements }
 }

@@ -4,9 +4,11 @@
 //! cycle, the `operation` module defines the RMWs, and this module adds the parts that need the command
 //! table.
 
-use gyre_protocol::Reply;
+use std::collections::BTreeMap;
+
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::wire::Reader;
-use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, UnixMillis, Version};
+use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, SpillSpace, UnixMillis, Version};
 
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
@@ -110,6 +112,7 @@ fn apply_chain(
     // A temporary version for the first row. It exceeds every stored version, so `second` sees that row.
     const UNCOMMITTED: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
     let (first_row, first_reply) = match apply(first, record, now, actor) {
+        Ok(effect) if effect.reply.needs_offload() => return Ok(effect),
         Ok(RmwEffect { row, reply, .. }) => (row, Ok(reply)),
         Err(error) => (None, Err(error)),
     };
@@ -148,13 +151,55 @@ pub fn apply_all(
         let delta = |rmw: &Rmw<'_>| if let Rmw::Add { delta } = rmw { *delta } else { 0 };
         return counter::add_all(rmws.iter().map(delta), record, now, actor);
     }
-    let (mut key_view, mut reply_bytes) = (elements::key_view(record, now, actor), 0);
-    let replies = rmws.iter().map(|rmw| match rmw {
-        Rmw::Collection { commands } => Ok(run(commands, &mut key_view, &mut reply_bytes)),
-        _ => Err(RmwError::WrongType),
-    });
-    let replies = replies.collect();
-    (elements::row_from_key_view(record, key_view, now), replies)
+    // For each RMW with a command that needs offloading, the index of that command.
+    let mut offloaded_from = BTreeMap::new();
+    'group: loop {
+        let mut group = CommandGroup::new(elements::key_view(record, now, actor));
+        // The group then writes only a tombstone, after which its commands can run again.
+        group.rejects_changes = group.key_view.is_absent() && elements::is_large_and_expired(record, now);
+        let mut replies = Vec::with_capacity(rmws.len());
+        for (index, rmw) in rmws.iter().enumerate() {
+            let Rmw::Collection { commands } = rmw else {
+                replies.push(Err(RmwError::WrongType));
+                continue;
+            };
+            match group.run(commands, offloaded_from.get(&index).copied()) {
+                Ok(reply) => replies.push(Ok(reply)),
+                Err(command_index) => {
+                    offloaded_from.insert(index, command_index);
+                    continue 'group;
+                }
+            }
+        }
+        return (elements::row_from_key_view(record, group.key_view, now), replies);
+    }
+}
+
+/// Like [`apply`], for the `commands` of an [`Rmw::Collection`] that [needs offloading](RmwReply::needs_offload). The
+/// bulk write, if any, follows the row of the effect. May block, and must be called within
+/// [`with_page_reads`](gyre_storage::with_page_reads).
+#[expect(clippy::missing_panics_doc, reason = "an offloaded view sets no limits")]
+pub fn apply_offloaded(
+    commands: &[u8],
+    record: &Record,
+    now: UnixMillis,
+    actor: u64,
+    space: &SpillSpace,
+) -> (RmwEffect, Option<BulkWrite>) {
+    let mut group = CommandGroup::new(elements::key_view(record, now, actor).offloaded(space));
+    let reply = group.run(commands, None).expect("the commands are offloaded");
+    let removal = group.key_view.bulk_removal.take().map(|elements| BulkWrite::remove(*elements));
+    let row = elements::row_from_key_view(record, group.key_view, now);
+    (RmwEffect { row, reply, sibling_count_alert: None }, removal)
+}
+
+/// Converts the `commands` of an [`Rmw::Collection`] on `key` back to requests.
+pub fn decode_requests(commands: &[u8], key: &[u8]) -> Vec<OwnedArgs> {
+    let (mut decoder, mut requests) = (CommandDecoder::new(commands), Vec::new());
+    while let Some([name, arguments @ ..]) = decoder.next() {
+        requests.push(OwnedArgs::from_slices([&[*name, key], arguments].concat().into_iter()));
+    }
+    requests
 }
 
 /// Decodes a sequence of commands that [`put_command`] has encoded.
@@ -218,22 +263,44 @@ fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
     Some(element_ids)
 }
 
-/// Runs the commands encoded in `bytes`, in order. A rejected command changes nothing. `reply_bytes`
-/// accumulates the reply sizes of all commands that run on `key_view`.
-fn run(bytes: &[u8], key_view: &mut KeyView, reply_bytes: &mut usize) -> RmwReply {
-    let (mut replies, mut commands) = (Vec::new(), CommandDecoder::new(bytes));
-    while let Some(args) = commands.next() {
-        let reply = if *reply_bytes > GROUP_REPLY_BYTES_MAX {
-            Err(GROUP_REPLIES_TOO_LARGE)
-        } else {
-            run_one(args, key_view)
-        };
-        *reply_bytes += reply.as_ref().map_or(0, Reply::memory_bytes);
-        replies.push(reply);
+/// The collection commands of one group commit, which share a view.
+struct CommandGroup {
+    key_view: KeyView,
+    /// The total size of the replies so far.
+    reply_bytes: usize,
+    /// Whether every command that changes the key needs offloading.
+    rejects_changes: bool,
+}
+
+impl CommandGroup {
+    fn new(key_view: KeyView) -> CommandGroup {
+        CommandGroup { key_view, reply_bytes: 0, rejects_changes: false }
     }
-    // The other RMWs of a group commit share the view.
-    key_view.defers_long_reply = false;
-    RmwReply::Replies(replies)
+
+    /// Runs the commands encoded in `bytes`, in order, up to the index `offloaded_from`. A rejected command changes
+    /// nothing. If a further command needs offloading, returns its index, and the group must be discarded.
+    fn run(&mut self, bytes: &[u8], offloaded_from: Option<usize>) -> Result<RmwReply, usize> {
+        let (mut replies, mut commands) = (Vec::new(), CommandDecoder::new(bytes));
+        while let Some(args) = commands.next() {
+            let reply = if offloaded_from.is_some_and(|index| index <= replies.len()) {
+                Err(CommandError::NeedsOffload)
+            } else if self.reply_bytes > GROUP_REPLY_BYTES_MAX {
+                Err(GROUP_REPLIES_TOO_LARGE)
+            } else {
+                let reply = run_one(args, &mut self.key_view);
+                if matches!(reply, Err(CommandError::NeedsOffload))
+                    || self.rejects_changes && self.key_view.has_changes()
+                {
+                    return Err(replies.len());
+                }
+                reply
+            };
+            self.reply_bytes += reply.as_ref().map_or(0, Reply::memory_bytes);
+            replies.push(reply);
+        }
+        self.key_view.defers_long_reply = false;
+        Ok(RmwReply::Replies(replies))
+    }
 }
 
 fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> CommandResult {

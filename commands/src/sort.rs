@@ -9,13 +9,15 @@
 //! 4. [`SortResult::values`] yields the values to reply with, or to store at [`SortOptions::destination`].
 
 use std::cmp::Ordering;
+use std::ops::Range;
 
 use gyre_protocol::Reply;
-use gyre_storage::ElementKind;
+use gyre_storage::{Element, ElementKind, ElementScan, Sorter, encode_score};
 
 use crate::args::{self, is_keyword, parse_i64};
 use crate::error::CommandError;
 use crate::key_view::KeyView;
+use crate::multi_key::list_element;
 
 /// The parsed arguments of `SORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -128,9 +130,9 @@ impl SortOptions {
     /// by. The result is empty unless the command has a `BY` pattern with `*`.
     pub fn lookups(&self, source: &KeyView) -> Vec<SortLookup> {
         match (&self.by, kind(source)) {
-            (SortBy::Lookup(pattern), Ok(kind)) => {
-                elements(source, kind, 0, usize::MAX).map(|element| pattern.substitute(element)).collect()
-            }
+            (SortBy::Lookup(pattern), Ok(kind)) => elements(source, kind, 0..usize::MAX)
+                .map(|element| pattern.substitute(text(&element)))
+                .collect(),
             _ => Vec::new(),
         }
     }
@@ -139,7 +141,8 @@ impl SortOptions {
     pub fn lookups_bytes(&self, source: &KeyView) -> usize {
         match (&self.by, kind(source)) {
             (SortBy::Lookup(pattern), Ok(kind)) => {
-                let element_bytes = elements(source, kind, 0, usize::MAX).map(<[u8]>::len).sum();
+                let element_bytes =
+                    elements(source, kind, 0..usize::MAX).map(|element| text(&element).len()).sum();
                 pattern.lookups_bytes(source.len(kind), element_bytes)
             }
             _ => 0,
@@ -148,83 +151,69 @@ impl SortOptions {
 
     /// Sorts `source`. The value by which an element is sorted is called its *weight*. `weights` are the
     /// values that the caller has read for [`SortOptions::lookups`], in the order of those lookups.
-    pub fn run(&self, source: &KeyView, weights: &[Option<Vec<u8>>]) -> Result<SortResult, CommandError> {
+    /// The result consists of list elements.
+    pub fn run(&self, source: &KeyView, weights: &[Option<Vec<u8>>]) -> Result<ElementScan, CommandError> {
         let kind = kind(source)?;
         let length = source.len(kind);
         let (offset, count) = self.limit.unwrap_or((0, -1));
         let offset = usize::try_from(offset).unwrap_or(0).min(length);
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - offset);
-        let all_elements = || elements(source, kind, 0, usize::MAX);
         // A set has no defined order, but a result that is stored or returned to a script must be
         // deterministic.
         let must_sort_set = kind == ElementKind::Set && (self.destination.is_some() || self.is_for_script);
-        let sorted: Vec<&[u8]> = match &self.by {
-            SortBy::Unsorted if must_sort_set => {
-                self.sort(all_elements().map(|element| (element, element)), Ord::cmp)
-            }
-            SortBy::Unsorted => {
-                let start_index = if self.is_descending { length - offset - count } else { offset };
-                let mut range: Vec<&[u8]> = elements(source, kind, start_index, count).collect();
-                if self.is_descending {
-                    range.reverse();
-                }
-                return Ok(self.to_result(range.into_iter()));
-            }
-            SortBy::Element if self.is_alpha => {
-                self.sort(all_elements().map(|element| (element, element)), Ord::cmp)
-            }
-            SortBy::Lookup(_) if self.is_alpha => self.sort(weights.iter().zip(all_elements()), Ord::cmp),
-            SortBy::Element => self.sort_by_number(all_elements().map(|element| (Some(element), element)))?,
-            SortBy::Lookup(_) => {
-                self.sort_by_number(weights.iter().map(Option::as_deref).zip(all_elements()))?
-            }
-        };
-        Ok(self.to_result(sorted.into_iter().skip(offset).take(count)))
+        let space = &source.spill_space();
+        if self.by == SortBy::Unsorted && !must_sort_set {
+            let start = if self.is_descending { length - offset - count } else { offset };
+            let range = elements(source, kind, start..start + count).reversed_if(self.is_descending);
+            return Ok(ElementScan::spool(space, range.map(|element| list_element(text(&element)))));
+        }
+        // The sorted items have their encoded weight as their name.
+        let (mut sorter, mut weights) = (Sorter::new(space, self.order()), weights.iter());
+        for element in elements(source, kind, 0..usize::MAX) {
+            let weight = self.encode_weight(weights.next().map_or(Some(text(&element)), Option::as_deref))?;
+            sorter.push(Element::new(element.id, element.version, &weight, text(&element)));
+        }
+        Ok(ElementScan::spool(
+            space,
+            sorter.sort([]).skip(offset).take(count).map(|item| list_element(item.value())),
+        ))
     }
 
-    fn to_result<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> SortResult {
-        self.with_sorted(elements.map(<[u8]>::to_vec).collect())
+    /// Encodes `weight` as bytes that sort in ascending order. A missing weight counts as 0, or precedes all strings.
+    fn encode_weight(&self, weight: Option<&[u8]>) -> Result<Vec<u8>, CommandError> {
+        match (&self.by, self.is_alpha) {
+            (SortBy::Unsorted, _) | (SortBy::Element, true) => Ok(Vec::new()),
+            (SortBy::Lookup(_), true) => Ok(weight.map_or_else(Vec::new, |weight| [b"+", weight].concat())),
+            (_, false) => match weight.map_or(Some(0.0), args::parse_sort_weight) {
+                Some(number) => Ok(encode_score(number).to_be_bytes().into()),
+                None => Err(CommandError::text("ERR One or more scores can't be converted into double")),
+            },
+        }
+    }
+
+    /// Elements with equal weights are ordered lexicographically, except with both `BY` and `ALPHA`.
+    fn order(&self) -> fn(&Element, &Element) -> Ordering {
+        match (self.has_external_weights() && self.is_alpha, self.is_descending) {
+            (true, false) => |one, other| one.name().cmp(other.name()),
+            (true, true) => |one, other| other.name().cmp(one.name()),
+            (false, false) => |one, other| (one.name(), one.value()).cmp(&(other.name(), other.value())),
+            (false, true) => |one, other| (other.name(), other.value()).cmp(&(one.name(), one.value())),
+        }
+    }
+
+    pub(crate) fn has_get_options(&self) -> bool {
+        !self.get_options.is_empty()
     }
 
     /// The result for `elements`, to which sorting and `LIMIT` have already been applied.
-    pub(crate) fn with_sorted(&self, elements: Vec<Vec<u8>>) -> SortResult {
+    pub(crate) fn with_sorted(&self, elements: ElementScan) -> SortResult {
+        let elements = elements.map(|element| element.value().to_vec()).collect();
         SortResult { elements, get_options: self.get_options.clone() }
     }
 
     /// Whether the order depends on other keys.
     pub(crate) fn has_external_weights(&self) -> bool {
         matches!(self.by, SortBy::Lookup(_))
-    }
-
-    /// Sorts `(weight, element)` pairs by the numeric value of the weight, and returns the elements. Elements
-    /// with equal weights are ordered lexicographically. A missing weight counts as 0.
-    fn sort_by_number<'a>(
-        &self,
-        pairs: impl Iterator<Item = (Option<&'a [u8]>, &'a [u8])>,
-    ) -> Result<Vec<&'a [u8]>, CommandError> {
-        let with_weight = |(weight, element): (Option<&[u8]>, &'a [u8])| {
-            Some(((weight.map_or(Some(0.0), args::parse_sort_weight)?, element), element))
-        };
-        let pairs: Option<Vec<_>> = pairs.map(with_weight).collect();
-        let pairs =
-            pairs.ok_or(CommandError::text("ERR One or more scores can't be converted into double"))?;
-        Ok(self.sort(pairs.into_iter(), |one, other| {
-            one.0.partial_cmp(&other.0).unwrap_or(Ordering::Equal).then_with(|| one.1.cmp(other.1))
-        }))
-    }
-
-    /// Sorts `(weight, element)` pairs by weight, and returns the elements. The sort is stable.
-    fn sort<'a, W>(
-        &self,
-        pairs: impl Iterator<Item = (W, &'a [u8])>,
-        compare: impl Fn(&W, &W) -> Ordering,
-    ) -> Vec<&'a [u8]> {
-        let mut pairs: Vec<(W, &[u8])> = pairs.collect();
-        pairs.sort_by(|(one, _), (other, _)| {
-            let ordering = compare(one, other);
-            if self.is_descending { ordering.reverse() } else { ordering }
-        });
-        pairs.into_iter().map(|(_, element)| element).collect()
     }
 }
 
@@ -315,21 +304,18 @@ fn kind(source: &KeyView) -> Result<ElementKind, CommandError> {
     kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CommandError::WRONG_TYPE)
 }
 
-/// Iterates over up to `count` elements, starting at `start_index`. A sorted set is traversed in score order.
-fn elements(
-    source: &KeyView,
-    kind: ElementKind,
-    start_index: usize,
-    count: usize,
-) -> impl Iterator<Item = &[u8]> {
-    let (by_id, by_score) = match kind {
-        ElementKind::SortedSet => (None, Some(source.members_from_rank(start_index))),
-        _ => (Some(source.iter(kind, start_index)), None),
-    };
-    let elements = by_id.into_iter().flatten().chain(by_score.into_iter().flatten());
-    elements
-        .take(count)
-        .map(move |element| if kind == ElementKind::List { element.value() } else { element.name() })
+/// The elements at `indexes`. A sorted set is traversed in score order.
+fn elements(source: &KeyView, kind: ElementKind, indexes: Range<usize>) -> ElementScan {
+    if kind == ElementKind::SortedSet {
+        source.elements().scan_by_score(indexes)
+    } else {
+        source.scan(kind, indexes)
+    }
+}
+
+/// The string that clients see for `element`.
+fn text(element: &Element) -> &[u8] {
+    if element.id.kind == ElementKind::List { element.value() } else { element.name() }
 }
 
 #[cfg(test)]
@@ -350,8 +336,9 @@ mod tests {
             lookups.into_iter().map(value).collect::<Vec<_>>()
         };
         let source = keys.key_view(args[0]);
-        let sorted = SortOptions::parse(&args[1..], true)
-            .and_then(|options| options.run(&source, &read(options.lookups(&source))));
+        let sorted = SortOptions::parse(&args[1..], true).and_then(|options| {
+            Ok(options.with_sorted(options.run(&source, &read(options.lookups(&source)))?))
+        });
         format_reply(sorted.map(|sorted| {
             let values = read(sorted.lookups());
             sorted.into_reply(values)

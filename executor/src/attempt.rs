@@ -7,6 +7,7 @@
 //! The *read set* holds the records that the attempt has read. An attempt is *interrupted* once it is known
 //! that it must not commit. The *host* is the worker or simulation that performs the attempt's I/O.
 
+mod bulk;
 mod remote;
 mod revalidation;
 
@@ -65,6 +66,9 @@ pub trait AttemptHost {
 
     /// Lets the worker serve other clients.
     fn yield_now(&self) -> impl Future<Output = ()>;
+
+    /// Runs `work`, which may block, to its end.
+    fn run_on_disk_thread(&self, work: Box<dyn FnOnce() + Send>) -> impl Future<Output = ()>;
 
     /// Charges `record`, which stays in the read set, to the node's memory budget for requests. On failure,
     /// returns the error reply for the client.
@@ -129,6 +133,9 @@ pub struct Attempt<S> {
     access_count: Cell<usize>,
     /// The size of the read set when it was last found to be consistent.
     consistent_key_count: Cell<usize>,
+    /// Whether the attempt has taken a step whose cost follows the size of a large collection.
+    pub(crate) is_large: Cell<bool>,
+    long_steps: RefCell<Vec<Duration>>,
 }
 
 impl<S: Default> Attempt<S> {
@@ -144,6 +151,8 @@ impl<S: Default> Attempt<S> {
             slice_started_at: Cell::new(now.mono),
             access_count: Cell::new(0),
             consistent_key_count: Cell::new(0),
+            is_large: Cell::new(false),
+            long_steps: RefCell::default(),
         }
     }
 
@@ -223,9 +232,7 @@ impl<S: Default> Attempt<S> {
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
         }
-        // New rows need versions, which a node assigns only after it has checked its clock against its peers.
-        if !host.inspect(Coordinator::is_clock_trusted) {
-            self.abort(Reply::error(Failure::ClockUnverified.to_string()));
+        if !self.check_clock(host) {
             return Outcome::Failed(INTERRUPTED);
         }
         let needs_elements = !matches!(rmw, Rmw::Set { .. } | Rmw::Delete);
@@ -233,6 +240,12 @@ impl<S: Default> Attempt<S> {
             Box::pin(self.rmw_remotely(host, key, rmw)).await
         } else {
             self.update(host, key, |write_set, env| write_set.apply_rmw(key, rmw, env))
+        };
+        let result = match (result, rmw) {
+            (Some(Ok(reply)), Rmw::Collection { commands }) if reply.needs_offload() => {
+                Box::pin(self.rmw_offloaded(host, key, commands)).await.map(Ok)
+            }
+            (result, _) => result,
         };
         match result {
             Some(Err(error)) if error.exceeds_key_name_limit() => {
@@ -242,6 +255,16 @@ impl<S: Default> Attempt<S> {
             None => {}
         }
         Outcome::Failed(INTERRUPTED)
+    }
+
+    /// New rows need versions, which a node assigns only after it has checked its clock against its peers. Until then,
+    /// aborts the transaction and returns `false`.
+    fn check_clock(&self, host: &impl AttemptHost) -> bool {
+        let is_trusted = host.inspect(Coordinator::is_clock_trusted);
+        if !is_trusted {
+            self.abort(Reply::error(Failure::ClockUnverified.to_string()));
+        }
+        is_trusted
     }
 
     /// Calls `change`, which may add rows for `key` to the write set. If those rows exceed the memory budget,

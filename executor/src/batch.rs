@@ -140,7 +140,8 @@ impl<H: Host> Batch<'_, H> {
             let may_move = self.may_move();
             let attempt =
                 Rc::new(Attempt::new(host.time(), self.levels.read_level(), self.read_source, may_move));
-            let is_canceled = if self.batching != Batching::ByReplicas || self.entries.len() == 1 {
+            let is_shared = self.batching == Batching::ByReplicas && self.entries.len() > 1;
+            let is_canceled = if !is_shared {
                 if self.has_script() {
                     let revalidation = pin!(revalidate_periodically(&host, &attempt, commit_count));
                     select(pin!(self.execute(&attempt)), revalidation).await;
@@ -153,6 +154,8 @@ impl<H: Host> Batch<'_, H> {
                     (pin!(self.execute(&attempt)), pin!(host.sleep(SHARED_DURATION_MAX)));
                 matches!(select(execution, timer).await, Either::Right(_))
             };
+            // The commit of a large attempt would delay the other clients of the batch too.
+            let is_canceled = is_canceled || is_shared && attempt.is_large.get();
             match attempt.interruption.take() {
                 Some(Interruption::Stopped(error)) => return self.remove_stopped_transaction(error),
                 _ if is_canceled => return BatchResult::TooSlow,
@@ -224,9 +227,11 @@ impl<H: Host> Batch<'_, H> {
                     return;
                 }
                 reply_bytes += reply.memory_bytes();
+                let is_large = attempt.is_large.get() || matches!(reply, Reply::Deferred { .. });
                 replies.push(reply);
                 now = host.time();
-                is_full = now.mono.since(started_at) > ATTEMPT_DURATION_MAX
+                is_full = is_large
+                    || now.mono.since(started_at) > ATTEMPT_DURATION_MAX
                     || reply_bytes + attempt.write_set.borrow().memory_bytes() > ATTEMPT_BYTES_MAX;
             }
         }
@@ -319,7 +324,8 @@ impl<H: Host> Batch<'_, H> {
                 self.retry_id = Some(retry_id);
                 self.read_source =
                     if needs_fresh_reads { self.fresh_read_source() } else { ReadSource::OneReplica };
-                if !is_conflict || self.batching == Batching::Contended {
+                // A large attempt is retried here, because all other contended requests would wait for it.
+                if !is_conflict || self.batching == Batching::Contended || attempt.is_large.get() {
                     return None;
                 }
                 BatchResult::Conflict(std::mem::take(&mut self.written_keys))

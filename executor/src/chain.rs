@@ -7,8 +7,8 @@ use gyre_cluster::coordinator::{Coordinator, Shell, Tag};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::Levels;
 use gyre_cluster::time::Now;
-use gyre_commands::rmw::{Rmw, limits, put_command};
-use gyre_protocol::Args;
+use gyre_commands::rmw::{Rmw, decode_requests, limits, put_command};
+use gyre_protocol::{Args, OwnedArgs};
 use gyre_storage::KeyRef;
 
 /// A chain accepts no further command once its encoded commands have reached this size.
@@ -88,6 +88,23 @@ impl RmwChain {
             _ => return false,
         }
         true
+    }
+
+    /// Whether the chain begins with commands on a collection.
+    pub fn is_collection(&self) -> bool {
+        self.is_collection
+    }
+
+    /// The chain's key and consistency levels.
+    pub fn target(&self) -> (KeyRef<'_>, Levels) {
+        (self.key.key(), self.levels)
+    }
+
+    /// The chain's commands on a collection, and the RMW that follows them, so that they can run one at a time.
+    pub fn steps(&self) -> (Vec<OwnedArgs>, Option<Rmw<'_>>) {
+        let (first, second) = self.encoded.split_at(self.second_offset.unwrap_or(self.encoded.len()));
+        let commands = if let Ok(Rmw::Collection { commands }) = Rmw::decode(first) { commands } else { &[] };
+        (decode_requests(commands, self.key.key().key), Rmw::decode(second).ok())
     }
 
     /// Starts the chain as one [`Coordinator::read_modify_write`].

@@ -129,6 +129,8 @@ pub struct ClientOptions {
     pub needs_select_permission: bool,
     /// Whether the client's node must be told which keys have changed, to invalidate client-side caches.
     pub needs_changed_keys: bool,
+    /// Whether the reply to a transaction may be a [`Reply::Deferred`](gyre_protocol::Reply::Deferred).
+    pub accepts_deferred_reply: bool,
 }
 
 /// Determines which requests may share a batch.

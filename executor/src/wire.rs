@@ -25,6 +25,8 @@ use crate::watch::{Existence, WatchedKey};
 
 /// The first byte of an encoded request. No RESP request starts with it.
 const REQUEST_MARKER: u8 = 0;
+/// The first byte of an encoded [`Reply::Deferred`]. No RESP reply starts with it.
+const DEFERRED_MARKER: u8 = 0;
 
 /// Encodes `request`, which must not require the client's connection.
 pub fn encode_request(request: &Request) -> Vec<u8> {
@@ -33,8 +35,13 @@ pub fn encode_request(request: &Request) -> Vec<u8> {
     put_numbers(out, [request.id, request.part_id]);
     out.extend([options.levels.read_level().to_byte(), options.levels.write_level().to_byte(), options.db]);
     out.extend(
-        [options.resp == Resp::Three, options.needs_select_permission, options.needs_changed_keys]
-            .map(u8::from),
+        [
+            options.resp == Resp::Three,
+            options.needs_select_permission,
+            options.needs_changed_keys,
+            options.accepts_deferred_reply,
+        ]
+        .map(u8::from),
     );
     put_option(out, options.user, |out, user| put_numbers(out, [user]));
     put_option(out, request.forwarded_by, |out, by| put_numbers(out, [by.node.0, by.at.0]));
@@ -77,6 +84,7 @@ pub fn decode_request(bytes: &[u8]) -> Result<Request, Malformed> {
         resp: read_variant(reader, &[Resp::Two, Resp::Three])?,
         needs_select_permission: reader.bool()?,
         needs_changed_keys: reader.bool()?,
+        accepts_deferred_reply: reader.bool()?,
         user: reader.option(Reader::u64)?,
     };
     let mut request = Request {
@@ -126,7 +134,12 @@ pub fn put_replies(out: &mut Vec<u8>, replies: &[Reply], resp: Resp) {
         let length_offset = out.len();
         put_numbers(out, [0]);
         let reply_offset = out.len();
-        reply.write(&mut Writer::new(out, resp));
+        if let Reply::Deferred { node, cursor } = *reply {
+            out.push(DEFERRED_MARKER);
+            put_numbers(out, [node, cursor]);
+        } else {
+            reply.write(&mut Writer::new(out, resp));
+        }
         let length = (out.len() - reply_offset) as u64;
         out.get_mut(length_offset..reply_offset)
             .expect("the length was reserved")
@@ -146,6 +159,10 @@ pub fn read_replies(reader: &mut Reader<'_>, request: &Request) -> Result<Vec<Re
         replies.push(match reader.bytes(length)? {
             [b'-', error @ ..] => Reply::error(String::from_utf8_lossy(error.trim_ascii_end()).into_owned()),
             b"_\r\n" | b"$-1\r\n" => Reply::Null,
+            [DEFERRED_MARKER, ids @ ..] if request.options.accepts_deferred_reply => {
+                let ids = &mut Reader::new(ids);
+                Reply::Deferred { node: ids.u64()?, cursor: ids.u64()? }
+            }
             b"*-1\r\n" => Reply::NullArray,
             bytes => Reply::Raw(bytes.to_vec()),
         });
@@ -182,6 +199,7 @@ mod tests {
             user: Some(u64::MAX),
             needs_select_permission: true,
             needs_changed_keys: false,
+            accepts_deferred_reply: true,
         };
         Request {
             forwarded_by: Some(ForwardedBy { node: NodeId(u64::MAX), at: now }),

@@ -54,6 +54,12 @@ pub enum Reply {
     ByKey(Vec<(Reply, Reply)>),
     /// A preformatted decimal number, such as a longitude: a bulk string in RESP2, and a double in RESP3.
     Decimal(Vec<u8>),
+    /// Stands for a reply that may not fit in memory. The server fetches that reply in pieces from a cursor on `node`,
+    /// and never writes this placeholder.
+    Deferred {
+        node: u64,
+        cursor: u64,
+    },
 }
 
 impl Reply {
@@ -113,6 +119,7 @@ impl Reply {
                     pairs.iter().map(|(key, value)| key.memory_bytes() + value.memory_bytes()).sum()
                 }
                 Self::Ok
+                | Self::Deferred { .. }
                 | Self::Integer(_)
                 | Self::Null
                 | Self::NullArray
@@ -161,6 +168,7 @@ impl Reply {
                     second.write(writer);
                 }
             }
+            Self::Deferred { .. } => unreachable!("a deferred reply is sent in pieces"),
             Self::Raw(bytes) => writer.raw(bytes),
             Self::ByKey(pairs) => {
                 let is_map = writer.resp() != Resp::Two;

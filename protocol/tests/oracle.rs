@@ -79,6 +79,7 @@ fn resp2_frame(reply: &Reply) -> Frame2 {
 fn resp3_frame(reply: &Reply) -> Frame3 {
     let attributes = None;
     match reply {
+        Reply::Deferred { .. } => unreachable!("a deferred reply is never encoded"),
         Reply::Ok => Frame3::SimpleString { data: b"OK".to_vec(), attributes },
         Reply::Simple(text) => Frame3::SimpleString { data: text.as_bytes().to_vec(), attributes },
         Reply::Error(text) => Frame3::SimpleError { data: text.to_string(), attributes },

@@ -31,35 +31,55 @@ pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
 
 /// Appends the RDB type code of `value`, followed by the encoded value.
 pub(crate) fn put_value(out: &mut Vec<u8>, value: &Value) {
+    put_header(out, value, item_count(value));
+    put_items(out, value);
+    if let Value::Stream(stream) = value {
+        stream::put_metadata(out, stream, stream.entries.len(), stream.entries.first().map(|first| first.id));
+    }
+}
+
+/// The number of *items* in `value`: the bytes of a string, the nodes of a stream, or else the elements.
+pub(crate) fn item_count(value: &Value) -> usize {
     match value {
-        Value::String(string) => {
-            out.push(0);
-            put_string(out, string);
-        }
+        Value::String(string) => string.len(),
+        Value::List(elements) | Value::Set(elements) => elements.len(),
+        Value::SortedSet(members) => members.len(),
+        Value::Hash(fields) => fields.len(),
+        Value::Stream(stream) => stream::split_into_nodes(&stream.entries).len(),
+    }
+}
+
+/// Appends the type code of `value`, and `item_count`.
+pub(crate) fn put_header(out: &mut Vec<u8>, value: &Value, item_count: usize) {
+    out.push(match value {
+        Value::String(_) => 0,
+        Value::List(_) => 1,
+        Value::Set(_) => 2,
+        Value::Hash(_) => 4,
+        Value::SortedSet(_) => 5,
+        Value::Stream(_) => 19,
+    });
+    put_length(out, item_count as u64);
+}
+
+pub(crate) fn put_items(out: &mut Vec<u8>, value: &Value) {
+    match value {
+        Value::String(string) => out.extend_from_slice(string),
         Value::List(elements) | Value::Set(elements) => {
-            out.push(if matches!(value, Value::List(_)) { 1 } else { 2 });
-            put_length(out, elements.len() as u64);
             elements.iter().for_each(|element| put_string(out, element));
         }
         Value::SortedSet(members) => {
-            out.push(5);
-            put_length(out, members.len() as u64);
             for (member, score) in members {
                 put_string(out, member);
                 out.extend_from_slice(&score.to_le_bytes());
             }
         }
         Value::Hash(fields) => {
-            out.push(4);
-            put_length(out, fields.len() as u64);
             for (field, value) in fields {
                 put_string(out, field);
                 put_string(out, value);
             }
         }
-        Value::Stream(stream) => {
-            out.push(19);
-            stream::write(out, stream);
-        }
+        Value::Stream(stream) => stream::put_nodes(out, &stream.entries),
     }
 }

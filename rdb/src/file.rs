@@ -103,7 +103,7 @@ impl<R: Read> RdbReader<R> {
                 FUNCTION => return Ok(Some(FileItem::Library(source.string()?))),
                 type_code => {
                     let key = source.string()?;
-                    let value = value::read(source, type_code, self.dialect)?;
+                    let value = value::read(source, type_code, self.dialect, None)?;
                     return Ok(Some(FileItem::Entry(DumpEntry { db: self.db, key, value, expiry_ms })));
                 }
             }

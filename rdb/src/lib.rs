@@ -24,7 +24,7 @@ mod value;
 pub use aof::AofReader;
 pub use error::{Error, Unsupported};
 pub use file::{DumpEntry, FileItem, RdbReader, RdbWriter};
-pub use payload::{dump, restore};
+pub use payload::{PayloadWriter, dump, restore, restore_in_parts};
 pub use stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamEntry, StreamValue};
 
 /// The value of a key.
@@ -39,6 +39,9 @@ pub enum Value {
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
     Stream(StreamValue),
 }
+
+/// Receives elements of a collection while the rest is being decoded. Without one, a value is decoded whole.
+type PartSink<'a> = Option<&'a mut dyn FnMut(Value)>;
 
 impl Value {
     /// Whether this is an empty collection, which Redis does not allow as a key's value. Returns `false` for

@@ -1,10 +1,12 @@
 //! `DUMP` payloads. A payload consists of a type code, a value, a two-byte RDB version, and an eight-byte
 //! checksum of all the preceding bytes.
 
+use crc::{Digest, Table};
+
 use crate::encode::{self, VERSION};
 use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
-use crate::{Error, Value};
+use crate::{Error, PartSink, Value, stream};
 
 /// The lowest RDB version number that denotes a Valkey format rather than a Redis format.
 const VALKEY_VERSION_MIN: u16 = 80;
@@ -19,15 +21,80 @@ pub fn dump(value: &Value) -> Vec<u8> {
     bytes
 }
 
+/// Encodes the `DUMP` payload of a collection that is not in memory as a whole. The caller splits the collection into
+/// *parts*, and passes all of them twice: first to [`PayloadWriter::measure`], and then to [`PayloadWriter::write`].
+/// Only the last part of a stream needs its metadata and groups.
+#[derive(Clone, Default)]
+pub struct PayloadWriter {
+    item_count: usize,
+    payload_bytes: usize,
+    entry_count: usize,
+    first_entry_id: Option<u128>,
+    /// `None` until the first part is written.
+    checksum: Option<Digest<'static, u64, Table<16>>>,
+}
+
+impl PayloadWriter {
+    /// Counts `part`. After the last part, returns the length of the payload in bytes.
+    pub fn measure(&mut self, part: &Value, is_last: bool) -> Option<usize> {
+        self.item_count += encode::item_count(part);
+        if let Value::Stream(stream) = part {
+            self.entry_count += stream.entries.len();
+            self.first_entry_id = self.first_entry_id.or(stream.entries.first().map(|first| first.id));
+        }
+        // The length of the header is known only at the end.
+        let bytes = &mut Vec::new();
+        self.put_part(bytes, part, is_last, is_last);
+        self.payload_bytes += bytes.len();
+        is_last.then_some(self.payload_bytes + size_of::<u64>())
+    }
+
+    /// Appends the piece of the payload that corresponds to `part`.
+    pub fn write(&mut self, out: &mut Vec<u8>, part: &Value, is_last: bool) {
+        let start = out.len();
+        self.put_part(out, part, self.checksum.is_none(), is_last);
+        let checksum = self.checksum.get_or_insert_with(|| CHECKSUM.digest());
+        checksum.update(out.split_at(start).1);
+        if is_last {
+            out.extend_from_slice(&checksum.clone().finalize().to_le_bytes());
+        }
+    }
+
+    fn put_part(&self, out: &mut Vec<u8>, part: &Value, has_header: bool, is_last: bool) {
+        if has_header {
+            encode::put_header(out, part, self.item_count);
+        }
+        encode::put_items(out, part);
+        if is_last {
+            if let Value::Stream(stream) = part {
+                stream::put_metadata(out, stream, self.entry_count, self.first_entry_id);
+            }
+            out.extend_from_slice(&VERSION.to_le_bytes());
+        }
+    }
+}
+
 /// Decodes a `DUMP` payload, as `RESTORE` does. The value may use up to `bytes_max` bytes of memory.
 ///
 /// # Errors
 /// [`Error::Checksum`] if `payload` is not a complete, intact `DUMP` payload.
 pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
+    decode(payload, bytes_max, None)
+}
+
+/// Like [`restore`], but passes most elements of a large collection to `sink`, in order and a few at a time. The
+/// result has the last elements, and the metadata and first entry of a stream.
+///
+/// `bytes_max` limits the total of all parts.
+pub fn restore_in_parts(payload: &[u8], bytes_max: u64, sink: &mut dyn FnMut(Value)) -> Result<Value, Error> {
+    decode(payload, bytes_max, Some(sink))
+}
+
+fn decode(payload: &[u8], bytes_max: u64, sink: PartSink<'_>) -> Result<Value, Error> {
     let (content, version) = verify_and_split(payload)?;
     let (type_code, mut content) = content.split_first().ok_or(Error::Truncated)?;
     let dialect = if version >= VALKEY_VERSION_MIN { Dialect::Valkey } else { Dialect::Redis };
-    let value = value::read(&mut Source::new(&mut content, bytes_max), *type_code, dialect)??;
+    let value = value::read(&mut Source::new(&mut content, bytes_max), *type_code, dialect, sink)??;
     if content.is_empty() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
 }
 

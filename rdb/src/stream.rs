@@ -17,6 +17,7 @@ use std::io::Read;
 use crate::packed::{Encoding, ListpackBuilder, PackedElement, PackedReader};
 use crate::source::Source;
 use crate::{Error, encode};
+use crate::{PartSink, Value};
 
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
@@ -109,17 +110,27 @@ fn read_id<R: Read>(source: &mut Source<R>) -> Result<u128, Error> {
     Ok(make_id(ms, source.length()?))
 }
 
-pub(crate) fn read<R: Read>(source: &mut Source<R>, version: EncodingVersion) -> Result<StreamValue, Error> {
+pub(crate) fn read<R: Read>(
+    source: &mut Source<R>,
+    version: EncodingVersion,
+    mut sink: PartSink<'_>,
+) -> Result<StreamValue, Error> {
     let mut stream = StreamValue::default();
     for _ in 0..source.length()? {
         let master_id = <[u8; 16]>::try_from(source.string()?);
         let master_id = master_id.map_err(|_| Error::Malformed("invalid stream entry ID"))?;
         let listpack = source.string()?;
         read_entries(source, u128::from_be_bytes(master_id), &listpack, &mut stream.entries)?;
+        // The first and last entries stay, because some of the metadata is derived from them.
+        if let (Some(sink), count @ 3..) = (&mut sink, stream.entries.len()) {
+            let entries = Vec::from_iter(stream.entries.drain(1..count - 1));
+            stream.entries_added += entries.len() as u64;
+            sink(Value::Stream(StreamValue { entries, ..StreamValue::default() }));
+        }
     }
     let _length = source.length()?;
     stream.last_id = read_id(source)?;
-    stream.entries_added = stream.entries.len() as u64;
+    stream.entries_added += stream.entries.len() as u64;
     if version >= EncodingVersion::Two {
         let _first_id = read_id(source)?;
         stream.max_deleted_id = read_id(source)?;
@@ -263,18 +274,25 @@ fn put_id(out: &mut Vec<u8>, id: u128) {
     encode::put_length(out, sequence);
 }
 
-/// Appends `stream` in version 2 of the encoding, which is the version that Redis 7.0 writes.
-pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
-    let nodes = split_into_nodes(&stream.entries);
-    encode::put_length(out, nodes.len() as u64);
-    for node in nodes {
+/// Appends the nodes that hold `entries`.
+pub(crate) fn put_nodes(out: &mut Vec<u8>, entries: &[StreamEntry]) {
+    for node in split_into_nodes(entries) {
         let Some(first) = node.first() else { continue };
         encode::put_string(out, &first.id.to_be_bytes());
         encode::put_string(out, &encode_node(first, node));
     }
-    encode::put_length(out, stream.entries.len() as u64);
+}
+
+/// Appends what follows the nodes in version 2 of the encoding, which is the version that Redis 7.0 writes.
+pub(crate) fn put_metadata(
+    out: &mut Vec<u8>,
+    stream: &StreamValue,
+    entry_count: usize,
+    first_id: Option<u128>,
+) {
+    encode::put_length(out, entry_count as u64);
     put_id(out, stream.last_id);
-    put_id(out, stream.entries.first().map_or(0, |first| first.id));
+    put_id(out, first_id.unwrap_or(0));
     put_id(out, stream.max_deleted_id);
     encode::put_length(out, stream.entries_added);
     encode::put_length(out, stream.groups.len() as u64);
@@ -282,7 +300,7 @@ pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
 }
 
 /// Splits `entries` into stream nodes, each of which is stored as one listpack.
-fn split_into_nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
+pub(crate) fn split_into_nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
     let (mut nodes, mut remaining_entries) = (Vec::new(), entries);
     while !remaining_entries.is_empty() {
         let mut bytes = 0;

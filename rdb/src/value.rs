@@ -5,7 +5,7 @@ use std::io::Read;
 use crate::packed::{Encoding, PackedElement, PackedReader, parse_score};
 use crate::source::Source;
 use crate::stream::{self, EncodingVersion};
-use crate::{Error, Unsupported, Value};
+use crate::{Error, PartSink, Unsupported, Value};
 
 const INVALID_QUICKLIST_NODE: Error = Error::Malformed("invalid quicklist node");
 
@@ -23,15 +23,20 @@ pub(crate) fn read<R: Read>(
     source: &mut Source<R>,
     type_code: u8,
     dialect: Dialect,
+    sink: PartSink<'_>,
 ) -> Result<Result<Value, Unsupported>, Error> {
     source.begin_value();
     Ok(Ok(match type_code {
         0 => Value::String(source.string()?),
-        1 => Value::List(source.sequence(Source::string)?),
-        2 => Value::Set(source.sequence(Source::string)?),
-        3 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, read_text_score(source)?)))?),
-        4 => Value::Hash(source.sequence(|source| Ok((source.string()?, source.string()?)))?),
-        5 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, read_binary_score(source)?)))?),
+        1 => read_items(source, sink, Value::List, |source| Ok([source.string()?]))?,
+        2 => read_items(source, sink, Value::Set, |source| Ok([source.string()?]))?,
+        3 => read_items(source, sink, Value::SortedSet, |source| {
+            Ok([(source.string()?, read_text_score(source)?)])
+        })?,
+        4 => read_items(source, sink, Value::Hash, |source| Ok([(source.string()?, source.string()?)]))?,
+        5 => read_items(source, sink, Value::SortedSet, |source| {
+            Ok([(source.string()?, read_binary_score(source)?)])
+        })?,
         7 => {
             return skip_module(source)
                 .map(|module| Err(Unsupported(format!("a value of the module {module}"))));
@@ -42,15 +47,15 @@ pub(crate) fn read<R: Read>(
         12 => read_packed_sorted_set(source, Encoding::Ziplist)?,
         13 => read_packed_hash(source, Encoding::Ziplist)?,
         14 => {
-            Value::List(flatten(source.sequence(|source| read_packed_elements(source, Encoding::Ziplist))?))
+            read_items(source, sink, Value::List, |source| read_packed_elements(source, Encoding::Ziplist))?
         }
-        15 => Value::Stream(stream::read(source, EncodingVersion::One)?),
+        15 => Value::Stream(stream::read(source, EncodingVersion::One, sink)?),
         16 => read_packed_hash(source, Encoding::Listpack)?,
         17 => read_packed_sorted_set(source, Encoding::Listpack)?,
-        18 => Value::List(flatten(source.sequence(read_quicklist_node)?)),
-        19 => Value::Stream(stream::read(source, EncodingVersion::Two)?),
+        18 => read_items(source, sink, Value::List, read_quicklist_node)?,
+        19 => Value::Stream(stream::read(source, EncodingVersion::Two, sink)?),
         20 => Value::Set(read_packed_elements(source, Encoding::Listpack)?),
-        21 => Value::Stream(stream::read(source, EncodingVersion::Three)?),
+        21 => Value::Stream(stream::read(source, EncodingVersion::Three, sink)?),
         22 if dialect == Dialect::Valkey => {
             let fields = source.sequence(|source| {
                 let (field, value) = (source.string()?, source.string()?);
@@ -61,8 +66,8 @@ pub(crate) fn read<R: Read>(
         24 | 25 if dialect == Dialect::Redis => {
             return read_expiring_fields(source, type_code).map(reject_field_expiry);
         }
-        26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Four)?),
-        27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Five)?),
+        26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Four, sink)?),
+        27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Five, sink)?),
         _ => return Err(Error::UnknownType(type_code)),
     }))
 }
@@ -101,9 +106,23 @@ fn read_quicklist_node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, 
     }
 }
 
-/// Concatenates the elements of all quicklist nodes.
-fn flatten(nodes: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
-    nodes.into_iter().flatten().collect()
+/// Reads a length, followed by that many items, each of which has any number of elements. Returns the elements that it
+/// has not passed to `sink`.
+fn read_items<R: Read, I: IntoIterator>(
+    source: &mut Source<R>,
+    mut sink: PartSink<'_>,
+    to_value: fn(Vec<I::Item>) -> Value,
+    read_item: impl Fn(&mut Source<R>) -> Result<I, Error>,
+) -> Result<Value, Error> {
+    const PART_ELEMENTS: usize = 64;
+    let mut elements = Vec::new();
+    for _ in 0..source.length()? {
+        if let Some(sink) = sink.as_mut().filter(|_| elements.len() >= PART_ELEMENTS) {
+            sink(to_value(std::mem::take(&mut elements)));
+        }
+        elements.extend(read_item(source)?);
+    }
+    Ok(to_value(elements))
 }
 
 /// Reads a collection in the compact encoding `encoding` as a list of pairs, converting the second element of

@@ -89,6 +89,7 @@ impl CommandContext {
             user: Cell::new(None),
             request_id: 0,
             needs_changed_keys: false,
+            accepts_deferred_reply: false,
             reply_position: None,
         }
     }
@@ -125,6 +126,7 @@ impl CommandContext {
             forwarded_by: request.forwarded_by.map(|forwarded_by| forwarded_by.node),
             request_id: request.id,
             needs_changed_keys: request.options.needs_changed_keys,
+            accepts_deferred_reply: request.options.accepts_deferred_reply,
             ..self.clone()
         }
     }
@@ -137,7 +139,7 @@ impl CommandContext {
     /// A copy of this context for commands that a script calls. Such commands cannot change the connection's
     /// state.
     pub fn for_script(&self) -> CommandContext {
-        CommandContext { is_from_script: true, ..self.clone() }
+        CommandContext { is_from_script: true, accepts_deferred_reply: false, ..self.clone() }
     }
 
     /// A copy of this context in which the client is assumed to cache what it reads. The copy is for a
@@ -163,7 +165,13 @@ impl CommandContext {
             Some(connection) => connection.session.borrow().settings.client_options(node),
             None => SessionSettings::new(0, &node.config.load()).client_options(node),
         };
-        ClientOptions { db: self.db(), levels: self.levels, user: self.user().map(|user| user.0), ..options }
+        ClientOptions {
+            db: self.db(),
+            levels: self.levels,
+            user: self.user().map(|user| user.0),
+            accepts_deferred_reply: self.accepts_deferred_reply,
+            ..options
+        }
     }
 
     /// The user that runs the command; `None` if the command needs no authorization.

@@ -9,15 +9,17 @@ use gyre_cluster::tracking::UNKNOWN_VERSION;
 use gyre_commands::environment::{TryServe, TryServeFuture, Wait};
 use gyre_commands::footprint::Footprint;
 use gyre_commands::gather::gather;
-use gyre_commands::rmw::{Rmw, RmwReply, SetCondition};
-use gyre_commands::{CollectionCommand, CommandError, CommandResult, Environment, Keyspace, Pair, table};
-use gyre_executor::Transaction;
+use gyre_commands::rmw::{BulkWrite, Rmw, RmwReply, SetCondition};
+use gyre_commands::{
+    CollectionCommand, CommandError, CommandResult, Environment, Keyspace, LongReply, Pair, table,
+};
+use gyre_executor::{AttemptHost, Transaction};
 use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
-use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
+use gyre_storage::{ElementId, KeyRef, Record, SpillSpace, UnixMillis};
 
 use crate::client::state::CommandContext;
 use crate::client::submit::submit_one;
-use crate::client::{blocking, notifications, streaming};
+use crate::client::{blocking, long_replies, notifications};
 
 impl Environment for CommandContext {
     fn db(&self) -> u8 {
@@ -46,6 +48,18 @@ impl Environment for CommandContext {
 
     fn memory_budget(&self) -> &Arc<MemoryBudget> {
         &self.shared().memory_budget
+    }
+
+    fn spill_space(&self) -> &SpillSpace {
+        self.node().store.spill_space()
+    }
+
+    fn can_defer_reply(&self) -> bool {
+        self.accepts_deferred_reply
+    }
+
+    fn defer_reply(&self, reply: LongReply) -> Reply {
+        long_replies::defer(self, reply)
     }
 
     fn is_in_transaction(&self) -> bool {
@@ -105,7 +119,14 @@ impl Environment for CommandContext {
     }
 
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> LocalBoxFuture<'_, ()> {
-        Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
+        Box::pin(async {
+            let Some(attempt) = self.transaction() else {
+                return drop(tokio::task::spawn_blocking(work).await);
+            };
+            let started_at = self.time().mono;
+            self.run_on_disk_thread(work).await;
+            attempt.record_step(self.time().mono.since(started_at));
+        })
     }
 }
 
@@ -140,6 +161,13 @@ impl Keyspace for CommandContext {
         CommandContext::rmw(self, db, key, rmw).await
     }
 
+    async fn write_bulk(&self, db: u8, key: &[u8], write: BulkWrite) -> Result<(), CommandError> {
+        let key = KeyRef::new(db, key);
+        self.transaction().ok_or(CommandError::NeedsOffload)?.write_bulk(self, key, write).await?;
+        self.invalidate_key(key, UNKNOWN_VERSION).await;
+        Ok(())
+    }
+
     async fn read_elements(
         &self,
         key: &[u8],
@@ -158,7 +186,7 @@ impl Keyspace for CommandContext {
 
     async fn stream_reply(&self, command: CollectionCommand, key: &[u8], args: &[&[u8]]) -> CommandResult {
         let position = self.reply_position.ok_or(CommandError::LongReply)?;
-        streaming::send_reply(self, position, streaming::Query { command, key, args }).await
+        long_replies::send_reply(self, position, long_replies::Query { command, key, args }).await
     }
 
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {

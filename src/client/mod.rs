@@ -41,10 +41,10 @@ pub mod acl_refresh;
 mod blocking;
 mod channels;
 mod environment;
+mod long_replies;
 mod notifications;
 mod rpc;
 pub mod scripts;
-mod streaming;
 mod submit;
 
 // The handlers of server commands and RPCs.

@@ -17,6 +17,7 @@ use gyre_cluster::coordinator::OpId;
 use gyre_cluster::message::Levels;
 use gyre_commands::footprint::resize_reservation;
 use gyre_commands::{CommandSpec, Flags};
+use gyre_executor::RmwChain;
 use gyre_protocol::{OwnedArgs, Reservation, Resp, Writer};
 use gyre_storage::{Record, UnixMillis};
 
@@ -83,6 +84,8 @@ struct ReplySlot {
     /// run as a single read-modify-write (RMW).
     next_in_chain: Option<u32>,
     retained: Option<Box<RetainedRequest>>,
+    /// The chain that begins with this command, in case its commands must run again one at a time.
+    chain: Option<Box<RmwChain>>,
     /// The actual or expected size of the reply.
     bytes: usize,
     reply: Vec<u8>,
@@ -178,6 +181,16 @@ impl Pipeline {
     /// Takes the [retained](Pipeline::retain) request of the command with the number `sequence`.
     pub fn take_retained(&mut self, sequence: u32) -> Option<Box<RetainedRequest>> {
         self.slot_mut(sequence)?.retained.take()
+    }
+
+    /// Keeps `chain` until its first command, which has the number `sequence`, completes.
+    pub fn retain_chain(&mut self, sequence: u32, chain: RmwChain) {
+        self.slot_mut(sequence).expect("the command is in flight").chain = Some(Box::new(chain));
+    }
+
+    /// Takes the [retained](Pipeline::retain_chain) chain of the command with the number `sequence`.
+    pub fn take_chain(&mut self, sequence: u32) -> Option<Box<RmwChain>> {
+        self.slot_mut(sequence)?.chain.take()
     }
 
     /// Records that the command `next` follows the command `previous` in the same RMW chain.

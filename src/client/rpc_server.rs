@@ -18,7 +18,7 @@ use crate::client::rpc::{
 };
 use crate::client::scripts::ScriptRequest;
 use crate::client::state::Connections;
-use crate::client::{monitoring, notifications, streaming};
+use crate::client::{long_replies, monitoring, notifications};
 use crate::worker::Worker;
 use crate::worker::wait_queues::WaitCondition;
 
@@ -87,9 +87,10 @@ async fn serve(worker: &Rc<Worker>, connections: &Rc<Connections>, args: Args<'_
             let has_row = has_local_hidden_row(node, byte(2)?, args.arg(1).to_vec(), query);
             reply.extend(has_row.await.then_some(1));
         }
-        streaming::READ_RANGE => {
-            reply = Box::pin(streaming::serve(worker, &shared.reply_cursors, &Vec::from_iter(args.iter())))
-                .await?;
+        long_replies::READ_RANGE => {
+            reply =
+                Box::pin(long_replies::serve(worker, &shared.reply_cursors, &Vec::from_iter(args.iter())))
+                    .await?;
         }
         monitoring::MONITORING_RPC => {
             reply = Box::pin(monitoring::handle_request(worker, connections, args)).await;

@@ -161,6 +161,7 @@ impl SessionSettings {
             user: Some(self.user.id.0),
             needs_select_permission: self.needs_select_permission(),
             needs_changed_keys: node.are_keys_tracked(),
+            accepts_deferred_reply: true,
         }
     }
 

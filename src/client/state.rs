@@ -31,6 +31,7 @@ use crate::client::registry::{ClientEntry, UnblockReason};
 use crate::client::script_state::{Interpreters, Libraries};
 use crate::client::settings::{MultiQueue, MultiState, SessionSettings};
 use crate::client::shared::SharedState;
+use crate::client::shared::reply_cursors::UncommittedCursor;
 use crate::client::slowlog::ArgumentQueue;
 use crate::net::SocketSender;
 use crate::worker::Worker;
@@ -352,6 +353,8 @@ pub struct CommandContext {
     pub(super) request_id: u64,
     /// Whether the transaction collects the keys that it changes, to invalidate client-side caches.
     pub(super) needs_changed_keys: bool,
+    /// Whether the command may return a [`Reply::Deferred`](gyre_protocol::Reply::Deferred).
+    pub(super) accepts_deferred_reply: bool,
     /// Set if the command may send its reply in pieces.
     pub(super) reply_position: Option<ReplyPosition>,
 }
@@ -386,6 +389,7 @@ pub type Attempt = gyre_executor::Attempt<AttemptState>;
 pub struct AttemptState {
     /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.
     pub(super) footprint: Footprint,
+    pub(super) reply_cursors: RefCell<Vec<UncommittedCursor>>,
     pub(super) messages: RefCell<Vec<PendingMessage>>,
     /// The other nodes whose clients have run a script that has published one of the `messages`.
     pub(super) script_publisher_nodes: RefCell<BTreeSet<NodeId>>,

@@ -34,8 +34,9 @@ use crate::client::context::RunCommand;
 use crate::client::rpc_server::RpcRequest;
 use crate::client::settings::SessionSettings;
 use crate::client::state::{Attempt, AttemptState, CommandContext, Connections, PendingMessage};
-use crate::client::{channels, handlers, notifications, rpc};
+use crate::client::{channels, handlers, long_replies, notifications, rpc};
 use crate::worker::Worker;
+use crate::worker::busy::monitored_read;
 use crate::worker::clients::RequestOrigin;
 
 /// The interval between keepalives, which tell a forwarding node that its request is still running.
@@ -111,13 +112,15 @@ async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Tran
         }
         replies.push(reply);
         let now = cx.time().mono;
-        if now.since(attempt.started_at().mono) >= cx.node().config.load().script_timeout() {
+        if now.since(attempt.started_at().mono)
+            >= cx.node().config.load().script_timeout() + attempt.exempt_time()
+        {
             attempt.stop_transaction(Reply::error(TIMED_OUT));
             break;
         }
         attempt.yield_if_due(cx, now).await;
     }
-    Reply::Array(replies)
+    long_replies::exec_reply(cx, replies)
 }
 
 impl RunCommand for CommandContext {
@@ -153,6 +156,11 @@ impl AttemptHost for CommandContext {
 
     fn yield_now(&self) -> impl Future<Output = ()> {
         tokio::task::yield_now()
+    }
+
+    fn run_on_disk_thread(&self, work: Box<dyn FnOnce() + Send>) -> impl Future<Output = ()> {
+        // A retry holds the locks of its keys, so other operations may be waiting for it.
+        monitored_read(self.worker(), |_| work())
     }
 
     fn charge_read(&self, state: &AttemptState, key: KeyRef<'_>, record: &Record) -> Result<(), Reply> {
@@ -215,6 +223,7 @@ impl Host for CommandContext {
     }
 
     async fn after_commit(&self, attempt: &Attempt, written_keys: &[KeyBuf]) -> Result<(), Reply> {
+        attempt.state.reply_cursors.borrow_mut().iter_mut().for_each(|cursor| cursor.id = None);
         // Apply the `FLUSHDB` and `FLUSHALL` commands of the committed transactions.
         let flushes = attempt.write_set.borrow().flushes().to_vec();
         let result = self.store_flushes(&flushes).await;

@@ -44,7 +44,7 @@ pub(super) fn disk_thread_name(index: usize) -> String {
 ///
 /// It would not be enough to extend the deadline of that request. Other operations wait for it indirectly: at
 /// the node that forwarded the command, or in the queue of the key's lock.
-pub(super) async fn monitored_read<T: Send + 'static>(
+pub async fn monitored_read<T: Send + 'static>(
     worker: &Worker,
     read: impl FnOnce(&Store) -> T + Send + 'static,
 ) -> T {

@@ -54,6 +54,8 @@ enum Content {
     },
     /// Several rows of the key.
     Record(Record),
+    /// The rows of the staged chunk that has this key in the transaction log.
+    StagedChunk(Vec<u8>),
 }
 
 impl LargeRow {
@@ -74,6 +76,11 @@ impl LargeRow {
             .then(|| LargeRow::new(completion, key, rows.newest_version(), Content::Record(rows.clone())))
     }
 
+    /// The rows of the [staged chunk](Store::push_staged_chunk) `entry_key`.
+    pub fn of_staged_chunk(completion: CompletionTag, key: KeyRef<'_>, entry_key: &[u8]) -> LargeRow {
+        LargeRow::new(completion, key, Version::ZERO, Content::StagedChunk(entry_key.to_vec()))
+    }
+
     fn new(completion: CompletionTag, key: KeyRef<'_>, version: Version, content: Content) -> LargeRow {
         LargeRow { completion, db: key.db, key: key.key.to_vec(), version, content, hint_targets: Vec::new() }
     }
@@ -82,6 +89,7 @@ impl LargeRow {
         match &self.content {
             Content::Row { value, .. } => value.len(),
             Content::Record(rows) => rows.bytes(),
+            Content::StagedChunk(_) => LARGE_VALUE_BYTES,
         }
     }
 
@@ -117,6 +125,7 @@ impl LargeRow {
                 store.push_in_batches(&mut batch, rows.rows(key))?;
             }
             Content::Record(rows) => rows.for_each_row(key, |row| batch.push(row)),
+            Content::StagedChunk(entry_key) => store.push_staged_chunk(&mut batch, key, entry_key)?,
         }
         for target in &self.hint_targets {
             store.add_hint(&mut batch, target.0, key, version);
@@ -213,7 +222,7 @@ pub async fn commit_transaction_log_entry(worker: Rc<Worker>, completion: Comple
     let store = Arc::clone(&worker.node().store);
     let commit = async {
         let _guard = worker.node().large_row_lock.lock().await;
-        blocking(move || store.commit_with_backpressure(&mut batch)).await
+        blocking(move || store.commit_log_entries(&mut batch)).await
     };
     let result = with_commit_progress(&worker, completion, commit).await;
     let result = result.map_err(|error| report_failure(&worker, &error));

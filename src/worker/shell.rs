@@ -94,6 +94,8 @@ pub struct DiskRead {
     /// The coordinator's handle for the read.
     pub completion: CompletionTag,
     pub key: KeyBuf,
+    /// The key's [`Store::applied_chunk_count`] when the read began.
+    pub applied_chunk_count: u32,
 }
 
 /// An entry of the current write batch.
@@ -346,6 +348,14 @@ impl coordinator::Shell for WorkerShell {
         self.batch_entries.push(BatchEntry { completion, ..BatchEntry::UNTRACKED });
     }
 
+    fn apply_staged_chunk(&mut self, completion: CompletionTag, key: KeyRef<'_>, entry_key: &[u8]) {
+        self.large_rows.push(LargeRow::of_staged_chunk(completion, key, entry_key));
+    }
+
+    fn spare_disk_bytes(&self) -> u64 {
+        self.node.store.disk_stats().spare_bytes()
+    }
+
     fn is_complete(&self, slot: Slot) -> bool {
         self.node.store.is_complete(slot)
     }
@@ -378,7 +388,8 @@ impl coordinator::Shell for WorkerShell {
             // repeated on a disk thread, which reports the error if it occurs again.
             _ => {
                 self.last_read = LocalReadResult::Deferred;
-                self.disk_reads.push(DiskRead { completion, key: KeyBuf::of(key) });
+                let applied_chunk_count = self.node.store.applied_chunk_count(key);
+                self.disk_reads.push(DiskRead { completion, key: KeyBuf::of(key), applied_chunk_count });
                 None
             }
         }

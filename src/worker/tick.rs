@@ -273,9 +273,7 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
                     Some(None) => {
                         drop(tokio::task::spawn_local(read_large_collection(Rc::clone(&worker), read)));
                     }
-                    found => {
-                        tick.core.on_local_record(tick.shell, tick.now, read.completion, found.flatten());
-                    }
+                    found => deliver_record(tick, &read, found.flatten()),
                 }
             }
         });
@@ -285,7 +283,8 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
 /// Reads a large collection that is not available quickly. If its pages have yet to be built, and the requester does
 /// not want to wait for that ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is
 /// large, and receives no record.
-async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }: DiskRead) {
+async fn read_large_collection(worker: Rc<Worker>, request: DiskRead) {
+    let (completion, key) = (request.completion, request.key.clone());
     if key.key().projection == Projection::WholeIfReady && worker.node().store.needs_full_scan(key.key()) {
         return worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, completion));
     }
@@ -303,7 +302,21 @@ async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }:
         .await
     };
     let record = large::with_progress_reports(&worker, completion, || true, read).await;
-    worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, completion, record));
+    worker.step(|tick| deliver_record(tick, &request, record));
+}
+
+/// Passes the result of `read` to the coordinator, unless a bulk write of the key has overlapped with the read.
+fn deliver_record(tick: &mut Tick<'_>, read: &DiskRead, record: Option<Record>) {
+    let (key, has_elements) =
+        (read.key.key(), record.as_ref().is_some_and(|record| record.elements().is_some()));
+    if has_elements
+        && (tick.core.is_applying_bulk_write(key)
+            || tick.node.store.applied_chunk_count(key) != read.applied_chunk_count)
+    {
+        tick.core.repeat_read(tick.shell, tick.now, read.completion, key);
+    } else {
+        tick.core.on_local_record(tick.shell, tick.now, read.completion, record);
+    }
 }
 
 async fn scan_keys(worker: Rc<Worker>, completion: CompletionTag, range: ScanRange) {

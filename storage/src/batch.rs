@@ -97,6 +97,8 @@ pub struct Batch {
     newest_timestamp: Hlc,
     /// See [`Batch::with_actor`].
     actor: Option<u64>,
+    /// See [`Batch::without_caching`].
+    pub(crate) fills_cache: bool,
     /// A reusable buffer for building row cache entries, so that a commit allocates memory only for the
     /// finished entries.
     scratch: Vec<u8>,
@@ -116,12 +118,19 @@ impl Default for Batch {
             operation_count: 0,
             newest_timestamp: Hlc::ZERO,
             actor: None,
+            fills_cache: true,
             scratch: Vec::new(),
         }
     }
 }
 
 impl Batch {
+    /// Keeps the rows of this batch from adding keys to the row cache, so that a transfer does not evict the keys that
+    /// clients use. Keys that are already cached are updated.
+    pub fn without_caching(self) -> Batch {
+        Batch { fills_cache: false, ..self }
+    }
+
     /// The key hashes of the staged rows.
     pub fn key_hashes(&self) -> impl Iterator<Item = u64> {
         self.staged.iter().map(|staged| staged.hash)

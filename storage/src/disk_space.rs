@@ -59,6 +59,15 @@ pub struct DiskStats {
 }
 
 impl DiskStats {
+    /// How much can be written before the disk counts as full.
+    pub fn spare_bytes(&self) -> u64 {
+        match self {
+            DiskStats { is_full: true, .. } => 0,
+            DiskStats { size_bytes: 0, .. } => u64::MAX,
+            _ => self.free_bytes.saturating_sub(self.reserve_bytes),
+        }
+    }
+
     /// Whether the disk is full, or its free space is less than twice the reserve.
     pub fn is_low(&self) -> bool {
         self.size_bytes > 0

@@ -89,8 +89,13 @@ pub(crate) trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Like [`Engine::wait_for_flush_backlog`], for a writer of [`Family::Pages`].
-    fn throttle_page_writes(&self) {}
+    /// Like [`Engine::wait_for_flush_backlog`], for a writer of a family other than [`Family::Rows`].
+    fn throttle_writes(&self, _family: Family) {}
+
+    /// The directory of the engine's files, if it has any.
+    fn dir(&self) -> Option<&Path> {
+        None
+    }
 
     /// Walks the rows of one Redis key: the entries of [`Family::Rows`] whose engine keys begin with
     /// `key_prefix`.

@@ -2,6 +2,7 @@
 
 mod access_stats;
 mod batch;
+mod bulk;
 mod cache;
 mod change_index;
 mod changes;
@@ -29,6 +30,7 @@ pub mod row;
 mod scan;
 pub mod siblings;
 mod slots;
+mod spill;
 mod stats;
 mod store;
 mod superseded;
@@ -41,6 +43,7 @@ pub mod wire;
 
 pub use access_stats::{AccessReport, AccessStats};
 pub use batch::{Batch, SharedString};
+pub use bulk::{BulkChange, BulkRows, RecordLoader};
 pub use change_index::ChangeWindow;
 pub use changes::{KeyChange, KeyChanges};
 pub use disk_space::DiskStats;
@@ -48,7 +51,8 @@ pub use elements::{
     BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, DeltaCursor, Element,
     ElementId, ElementKind, ElementScan, Elements, LIST_MIDDLE, ListSide, ObservedWrites, PENDING_MS_BITS,
     PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList, PendingListId, RANK_SHIFT, SHARED_RANK,
-    ScoreIndex, StreamTrim, WriteOrigin, encode_score, outer_position, with_cached_pages, with_page_reads,
+    ScoreIndex, Sorter, StreamTrim, WriteOrigin, encode_score, outer_position, with_cached_pages,
+    with_page_reads, with_scan_limit,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
@@ -67,9 +71,10 @@ pub use record::{
 pub use row::{ACTOR_ROTATION_STEP, Body, Cell, EMBSTR_BYTES_MAX, Row, StringEncoding, is_same_process};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRange, SlotSet};
+pub use spill::SpillSpace;
 pub use stats::{CorruptionStats, EngineStats, PageStats, StoreStats};
 pub use store::{
     Checkpoint, CompactionRange, ElementsPage, EvictionSample, FORMAT, HiddenRowQuery, MeasureRequest,
-    MeasuredPage, PREFETCH_KEYS_MAX, PurgeStep, Store, SweepPass, SweepStep,
+    MeasuredPage, PREFETCH_KEYS_MAX, PurgeStep, STAGED_ENTRY_BIT, Store, SweepPass, SweepStep,
 };
 pub use version::{Hlc, UnixMillis, Version};

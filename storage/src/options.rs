@@ -6,6 +6,7 @@ use crate::elements::{ELEMENT_OVERHEAD_BYTES, NODE_ENTRIES_MAX};
 
 const LARGE_COLLECTION_THRESHOLD: usize = 4_096;
 const COLLECTION_BYTES_MAX: usize = 32 << 20;
+const SPILL_BUFFER_BYTES_MIN: usize = 1 << 10;
 
 /// Determines when commits are synced to stable storage. Corresponds to Redis's `appendfsync` setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,6 +74,8 @@ pub struct StoreOptions {
     /// The size at which a collection leaves the row cache. Building its pages then takes about a second for every
     /// 50 MB.
     pub collection_bytes_max: usize,
+    /// The memory that one intermediate result of a command may take before it is [spilled](crate::SpillSpace).
+    pub spill_buffer_bytes: usize,
     /// Approximate limit on the total size of hints. Beyond the limit, new hints are dropped, and their slots
     /// are marked for repair.
     pub hint_bytes_max: u64,
@@ -97,6 +100,7 @@ impl StoreOptions {
             page_entries_max: NODE_ENTRIES_MAX,
             large_collection_threshold: LARGE_COLLECTION_THRESHOLD,
             collection_bytes_max: COLLECTION_BYTES_MAX,
+            spill_buffer_bytes: COLLECTION_BYTES_MAX,
             hint_bytes_max: 256 << 20,
             open_sst_files_max: 4_096,
             background_jobs: 2,
@@ -115,6 +119,7 @@ impl StoreOptions {
             large_collection_threshold: (collection_bytes_max / ELEMENT_OVERHEAD_BYTES)
                 .min(LARGE_COLLECTION_THRESHOLD),
             collection_bytes_max,
+            spill_buffer_bytes: collection_bytes_max.max(SPILL_BUFFER_BYTES_MIN),
             ..self
         }
     }

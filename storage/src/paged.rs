@@ -21,7 +21,6 @@ mod garbage;
 mod inbox;
 mod layout;
 mod pages;
-mod sort;
 mod working_copy;
 
 use std::collections::{HashSet, VecDeque};
@@ -47,6 +46,7 @@ use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
 use crate::options::StoreOptions;
 use crate::record::{EffectiveExpiry, Record};
+use crate::spill::SpillSpace;
 use crate::stats::PageStats;
 use crate::version::Hlc;
 use crate::wire::Malformed;
@@ -77,6 +77,7 @@ impl PagedCollections {
     pub(crate) fn open(
         engine: &Arc<dyn Engine>,
         flush_versions: FlushVersions,
+        spill_space: SpillSpace,
         options: &StoreOptions,
     ) -> Result<PagedCollections, StorageError> {
         let previous_run = engine.get(Family::Meta, META_RUN.as_bytes())?;
@@ -89,6 +90,7 @@ impl PagedCollections {
             shared: Arc::new(Shared {
                 pages,
                 flush_versions,
+                spill_space,
                 resident_bytes: AtomicUsize::default(),
                 resident_bytes_max,
             }),

@@ -5,6 +5,7 @@
 //! The string is split into *parts*, which are separate engine entries that follow the key's rows. A read
 //! concatenates the parts.
 
+pub(crate) mod dense;
 pub(crate) mod large;
 pub(crate) mod miss_backoff;
 
@@ -70,16 +71,11 @@ pub(crate) fn read_key(
             }
         };
     }
-    let mut key_prefix = Vec::with_capacity(key.key.len() + 10);
-    put_key(&mut key_prefix, key);
     let (mut assembler, mut is_too_large) = (RecordAssembler::default(), false);
     assembler.is_bulk_load = true;
-    let walk_result = engine.walk_key(&key_prefix, tier, &mut |row_key, row_value| {
+    let walk_result = engine.walk_key(&key_prefix(key), tier, &mut |row_key, row_value| {
         let advance = assembler.add_row(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
-        is_too_large = limits.is_exceeded_by(
-            assembler.element_count,
-            assembler.builder.as_mut().map_or(0, |builder| builder.elements_mut().bytes()),
-        );
+        is_too_large = assembler.exceeds(limits);
         Ok(if assembler.is_complete() || is_too_large { Advance::Stop } else { advance })
     })?;
     if walk_result == WalkResult::NeedsDiskIo || is_too_large {
@@ -87,6 +83,13 @@ pub(crate) fn read_key(
     }
     assembler.check_no_missing_parts()?;
     Ok(Some(assembler))
+}
+
+/// The bytes with which all row keys of `key` begin.
+pub(crate) fn key_prefix(key: KeyRef<'_>) -> Vec<u8> {
+    let mut prefix = Vec::with_capacity(key.key.len() + 10);
+    put_key(&mut prefix, key);
+    prefix
 }
 
 /// Assembles a record during a walk over one key's rows. On disk, sibling cells, counter cells and elements
@@ -175,6 +178,14 @@ impl RecordAssembler {
             _ => return Err(StorageError::corrupt(CELL_KIND_MISMATCH)),
         }
         Ok(Advance::NextCell)
+    }
+
+    fn exceeds(&mut self, limits: CollectionLimits) -> bool {
+        limits.is_exceeded_by(self.element_count, self.element_bytes())
+    }
+
+    pub(crate) fn element_bytes(&mut self) -> usize {
+        self.builder.as_mut().map_or(0, |builder| builder.elements_mut().bytes())
     }
 
     fn builder(&mut self) -> &mut RecordBuilder<'static> {

@@ -22,6 +22,9 @@ use crate::visibility::Visibility;
 /// One past the last position prefix.
 pub const PREFIX_END: u64 = 1 << 32;
 
+/// A scan that needs no elements holds at most this many bytes of a key's elements in memory.
+const ASSEMBLED_BYTES_MAX: usize = 4 << 20;
+
 /// One page of a scan that returns records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
@@ -97,14 +100,16 @@ pub(crate) enum Detail<'a> {
 }
 
 impl Detail<'_> {
-    /// The maximum number of elements that the scan holds in memory. A key with more elements is
-    /// [read separately](Detail::read_large).
-    fn elements_max(self) -> usize {
+    /// Whether the scan has assembled so much of a key that it must [read it separately](Detail::read_large).
+    fn is_over_limit(self, assembler: &mut RecordAssembler) -> bool {
         match self {
-            Detail::Values | Detail::Versions => usize::MAX,
+            Detail::Values | Detail::Versions => false,
             Detail::Digest(visibility)
             | Detail::ElementTombstone(visibility, _)
-            | Detail::Expiry(visibility) => visibility.large_collection_threshold,
+            | Detail::Expiry(visibility) => {
+                assembler.element_count() > visibility.large_collection_threshold
+                    || assembler.element_bytes() > ASSEMBLED_BYTES_MAX
+            }
         }
     }
 
@@ -282,11 +287,7 @@ impl Walker<'_> {
         match self.current.as_mut().and_then(|current| current.assembler.as_mut()) {
             Some(assembler) => {
                 let advance = assembler.add_row(&decoded_key, &decode_row_value(row_value)?, strings)?;
-                Ok(if assembler.element_count() > self.spec.detail.elements_max() {
-                    Advance::Stop
-                } else {
-                    advance
-                })
+                Ok(if self.spec.detail.is_over_limit(assembler) { Advance::Stop } else { advance })
             }
             None if decoded_key.part_index.is_some() || matches!(decoded_key.cell, Cell::Element { .. }) => {
                 Ok(Advance::NextKey)
@@ -299,11 +300,12 @@ impl Walker<'_> {
     /// key at which the walk resumes.
     fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
         let detail = self.spec.detail;
-        let is_over_limit = |assembler: &RecordAssembler| assembler.element_count() > detail.elements_max();
-        let needs_separate_read = |current: &&mut CurrentKey| {
-            !current.is_large && current.assembler.as_ref().is_some_and(is_over_limit)
+        let Some(current) = self.current.as_mut().filter(|current| !current.is_large) else {
+            return Ok(None);
         };
-        let Some(current) = self.current.as_mut().filter(needs_separate_read) else { return Ok(None) };
+        if !current.assembler.as_mut().is_some_and(|assembler| detail.is_over_limit(assembler)) {
+            return Ok(None);
+        }
         let key =
             KeyRef::new(current.db, current.row_key_prefix.get(current.name_offset..).unwrap_or_default());
         (current.assembler, current.is_large) = (Some(detail.read_large(engine, key)?), true);

@@ -33,6 +33,7 @@ use crate::read::miss_backoff::MissBackoff;
 use crate::record::Record;
 use crate::scan::{self, Detail, KeysPage, PageLimits, ScanPage, ScanSpec};
 use crate::slots::SlotRange;
+use crate::spill::SpillSpace;
 use crate::stats::StoreStats;
 use crate::timestamp_bounds::TimestampBounds;
 use crate::tree::{MerkleTrees, PrefixRange};
@@ -50,6 +51,7 @@ mod large;
 mod logs;
 mod measure;
 mod metadata;
+mod orphans;
 mod paged;
 mod purge;
 mod purge_passes;
@@ -72,6 +74,7 @@ pub use measure::{EvictionSample, MeasureRequest, MeasuredPage};
 pub use purge::PurgeStep;
 pub use reclaim::CompactionRange;
 pub use sweep::{SweepPass, SweepStep};
+pub use transactions::STAGED_ENTRY_BIT;
 
 /// Maximum number of keys that one page of [`Store::live_keys`] scans: a few milliseconds of work.
 const SCANNED_KEYS_MAX: usize = 1 << 14;
@@ -110,7 +113,9 @@ pub struct Store {
     tree: MerkleTrees,
     change_index: ChangeIndex,
     incomplete_slots: IncompleteSlots,
-    space: SpaceMonitor,
+    space: Arc<SpaceMonitor>,
+    spill_space: SpillSpace,
+    staging: transactions::Staging,
     access_stats: AccessStats,
     /// Held while a corrupt RocksDB database is replaced by its salvaged copy, so that no Merkle tree or key
     /// count mixes data from the two.
@@ -184,14 +189,20 @@ impl Store {
         let incomplete_slots = IncompleteSlots::open(engine.as_ref())?;
         let gc_watermarks = GcWatermarks::open(engine.as_ref())?;
         let key_counts = KeyCounts::new(flush_versions.all());
-        let paged = PagedCollections::open(&engine, flush_versions.clone(), options)?;
+
+        let space = Arc::default();
+        let spill_space =
+            SpillSpace::new(engine.dir().map(Into::into), options.spill_buffer_bytes, Arc::clone(&space));
+        let paged = PagedCollections::open(&engine, flush_versions.clone(), spill_space.clone(), options)?;
         let store = Store {
             engine,
             hints,
             tree,
             change_index,
             incomplete_slots,
-            space: SpaceMonitor::default(),
+            space,
+            spill_space,
+            staging: transactions::Staging::default(),
             access_stats: AccessStats::default(),
             salvage_lock: RwLock::default(),
             cache: RowCache::new(options.row_cache_bytes, options.collection_bytes_max, version_bound),

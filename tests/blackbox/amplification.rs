@@ -223,7 +223,7 @@ fn commands_that_would_expand_sparse_strings_beyond_the_budget_are_rejected() {
 }
 
 #[test]
-fn restore_rejects_small_payloads_that_would_need_too_much_memory() {
+fn restore_uses_bounded_memory_for_small_payloads_that_expand() {
     let cluster = Cluster::start(1);
     for (name_bytes, entries, error) in
         [(500_000, 10_000, "ERR group or consumer name"), (1_000, 100_000, "ERR consumer name length")]
@@ -237,10 +237,10 @@ fn restore_rejects_small_payloads_that_would_need_too_much_memory() {
         let dump = gyre_rdb::dump(&Value::Stream(StreamValue { groups, ..StreamValue::default() }));
         assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), error);
     }
-    // Each element takes only one byte in the payload, but hundreds of bytes of memory while it is being
-    // written.
+    // Each element takes only one byte in the payload, but would take hundreds of bytes of memory if the
+    // elements were written in one batch.
     let dump = gyre_rdb::dump(&Value::List(vec![Vec::new(); 3_000_000]));
-    assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), "OOM");
+    assert_eq!(cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), Reply::ok());
     assert_memory_bounded(&cluster.nodes[0]);
 }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::support::client::encode_line;
 use crate::support::cluster::peer_bytes;
-use crate::support::{Client, Cluster, Reply, eventually_equals};
+use crate::support::{Client, Cluster, Node, Reply, eventually_equals};
 
 const MEMORY_FLAGS: [&str; 2] = ["--memory", "32mb"];
 /// 1.25 × `memory` + 64 MiB.
@@ -41,6 +41,65 @@ fn a_list_of_ten_times_the_memory_is_searched_and_returned_in_bounded_memory() {
     assert_values(client.run("LRANGE list 0 -1"), 1..LEN);
     let peak = cluster.nodes[0].peak_memory_bytes();
     assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MiB", peak >> 20);
+}
+
+#[test]
+fn a_list_larger_than_the_memory_is_renamed_sorted_dumped_and_trimmed_in_bounded_memory() {
+    const LEN: usize = 80_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    fill(&mut client, "RPUSH old", 0..LEN, value);
+    assert_eq!(client.run("RENAME old list"), Reply::ok());
+    assert_values(client.run("SORT list ALPHA DESC"), (0..LEN).rev());
+    assert!(matches!(client.run("DUMP list"), Reply::Bulk(payload) if payload.len() > LEN * VALUE_BYTES));
+    let mut replies =
+        client.pipeline(&["MULTI", "LRANGE list 0 -1", "LTRIM list 5 9", "EXEC"].map(String::from));
+    assert_values(replies.remove(3).array().remove(0), 0..LEN);
+    assert_values(client.run("LRANGE list 0 -1"), 5..10);
+    let peak = cluster.nodes[0].peak_memory_bytes();
+    assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MiB", peak >> 20);
+}
+
+#[test]
+fn bulk_writes_have_the_same_results_on_replicas_and_other_nodes() {
+    let cluster = Cluster::start_with(5, &NO_REPAIR_FLAGS);
+    let member = |number| format!("{number} {number:0>100}");
+    fill(&mut cluster.client(0), "ZADD z", 0..6_000, member);
+    for mut client in cluster.clients() {
+        let Reply::Bulk(payload) = client.run("DUMP z") else { panic!("no payload") };
+        assert_eq!(client.call(&[b"RESTORE", b"a", b"0", &payload, b"REPLACE"]), Reply::ok());
+        for (line, expected) in [
+            ("ZREMRANGEBYSCORE a 0 (4000", 4_000),
+            ("ZDIFFSTORE b 2 z a", 4_000),
+            ("ZUNIONSTORE b 2 a b", 6_000),
+            (
+                "EVAL redis.call('rename','b','c');redis.call('zpopmin','c');return(redis.call('zcard','c')) 0",
+                5_999,
+            ),
+            ("EXISTS b", 0),
+        ] {
+            assert_eq!(client.run(line), Reply::Integer(expected), "{line}");
+        }
+        assert!(client.run("ZRANGE c 0 -1 WITHSCORES") == client.run("ZRANGE z 1 -1 WITHSCORES"));
+    }
+}
+
+/// The nodes are killed as soon as a read at level ONE sees the first chunk of the new key.
+#[test]
+fn a_bulk_write_is_completed_after_all_nodes_crash_while_they_apply_it() {
+    const LEN: usize = 15_000;
+    let mut cluster = Cluster::start_with(3, &NO_REPAIR_FLAGS);
+    let (mut writer, mut observer) = (cluster.client(0), cluster.client(1));
+    fill(&mut writer, "RPUSH old", 0..LEN, value);
+    observer.run("CONSISTENCY ONE");
+    writer.send_raw(&encode_line("RENAME old new")).unwrap();
+    eventually_equals("a chunk is applied", &Reply::Integer(1), || observer.run("EXISTS new"));
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(Node::restart);
+    cluster.wait_until_ready();
+    let mut client = cluster.client(2);
+    assert_values(client.run("LRANGE new 0 -1"), 0..LEN);
+    assert_eq!(client.run("EXISTS old"), Reply::Integer(0));
 }
 
 /// One of the four nodes is not a replica.
@@ -118,5 +177,25 @@ fn read_repair_copies_a_collection_that_a_replica_has_missed_entirely() {
             client.run(&format!("CONSISTENCY {level}"));
             assert_values(client.run(&format!("LRANGE {{list}}{stale} 0 -1")), 0..LEN);
         }
+    }
+}
+
+/// Each command of a transaction has its own version, and a hint replays only the rows from its version on.
+#[test]
+fn hinted_handoff_delivers_every_command_of_a_transaction_on_a_large_collection() {
+    let mut cluster = Cluster::start_with(3, &["--repair-interval", "0"]);
+    let mut client = cluster.client(0);
+    client.run("CONSISTENCY ALL");
+    fill(&mut client, "RPUSH list", 0..1_500, value);
+    client.run("CONSISTENCY QUORUM");
+    cluster.nodes[2].terminate();
+    let lines = ["MULTI", "RPUSH list a", "RPUSH list b", "COPY list copy", "EXPIRE copy 1000", "EXEC"];
+    client.pipeline(&lines.map(String::from));
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    let mut stale = cluster.client(2);
+    stale.run("CONSISTENCY ONE");
+    for line in ["LLEN list", "LLEN copy"] {
+        eventually_equals(line, &Reply::Integer(1_502), || stale.run(line));
     }
 }

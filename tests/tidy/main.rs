@@ -31,11 +31,12 @@ const CORES: &[&str] = &[
     "executor/src",
     "tests/simulation/src",
 ];
-/// The files and directories within [`CORES`] that may perform I/O: the RocksDB engine, which accesses the
-/// disk, and the code that runs simulations on threads and prints the results.
+/// The files and directories within [`CORES`] that may perform I/O: the RocksDB engine and spill files, which
+/// access the disk, and the code that runs simulations on threads and prints the results.
 const SHELLS_IN_CORES: &[&str] = &[
     "storage/src/engine/rocks.rs",
     "storage/src/engine/rocks",
+    "storage/src/spill/medium.rs",
     "tests/simulation/src/main.rs",
     "tests/simulation/src/runner.rs",
 ];

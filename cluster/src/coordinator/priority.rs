@@ -109,6 +109,11 @@ impl Priority {
         }
     }
 
+    /// Makes the next call of [`Priority::escalate_to_pause`] take effect.
+    pub(super) fn skip_to_pause(&mut self) {
+        self.failure_count = self.failure_count.max(FAILURES_BEFORE_BACKPRESSURE + 1);
+    }
+
     /// Makes later claims pause the writers of `key_hashes`, if backpressure has already failed to help.
     pub(super) fn escalate_to_pause(&mut self, key_hashes: impl ExactSizeIterator<Item = u64>) {
         if self.failure_count > FAILURES_BEFORE_BACKPRESSURE {

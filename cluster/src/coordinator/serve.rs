@@ -56,6 +56,14 @@ impl Coordinator {
             Message::Prepare { request, bytes } => {
                 self.serve_prepare(shell, now, from, (link, request), bytes);
             }
+            Message::Stage { request, transaction, index, bytes } => {
+                let completion = completion(request, PeerReplyKind::Applied);
+                if let Some(body) =
+                    self.env.stage_chunk(shell, now.mono, completion, (transaction, index), bytes)
+                {
+                    shell.respond(link, &reply_message(request, PeerReplyKind::Applied, body));
+                }
+            }
             Message::CasDecision { request, prepared_id, is_commit } => {
                 self.serve_cas_decision(shell, now, from, (link, request), prepared_id, is_commit);
             }

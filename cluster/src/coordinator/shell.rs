@@ -236,9 +236,18 @@ pub trait Shell {
     /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a separate batch.
     fn set_log_entry(&mut self, completion: CompletionTag, key: &[u8], value: Option<&[u8]>);
 
+    /// Commits the rows of a [staged chunk](gyre_storage::Store::push_staged_chunk) of `key`, and reports one result
+    /// through [`on_applied`](super::Coordinator::on_applied).
+    fn apply_staged_chunk(&mut self, completion: CompletionTag, key: KeyRef<'_>, entry_key: &[u8]);
+
     /// Whether this node still has every write to `slot` that it has ever acknowledged: see
     /// [`gyre_storage::Store::is_complete`].
     fn is_complete(&self, slot: Slot) -> bool;
+
+    /// See [`DiskStats::spare_bytes`](gyre_storage::DiskStats::spare_bytes).
+    fn spare_disk_bytes(&self) -> u64 {
+        u64::MAX
+    }
 
     /// Whether this node may write the counter and sibling cells of its own actor: see
     /// [`gyre_storage::Store::can_store_own_cells`].

@@ -41,6 +41,7 @@ impl<'a> Message<'a> {
                 kind::RMW,
                 kind::CAS,
                 kind::PREPARE,
+                kind::STAGE,
                 kind::RPC,
                 kind::RUN_TRANSACTION,
             ],
@@ -112,6 +113,10 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
             Message::CasDecision { request, prepared_id, is_commit: reader.bool()? }
         }
         kind::PREPARE => Message::Prepare { request: read_request(reader)?, bytes: reader.take_remaining() },
+        kind::STAGE => {
+            let (request, transaction) = (read_request(reader)?, TransactionId(reader.version()?));
+            Message::Stage { request, transaction, index: reader.u32()?, bytes: reader.take_remaining() }
+        }
         kind::PREPARED => Message::Prepared { request: read_request(reader)? },
         kind::CANCEL => {
             Message::Cancel { request: read_request(reader)?, transaction: TransactionId(reader.version()?) }

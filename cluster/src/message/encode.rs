@@ -54,6 +54,11 @@ impl Message<'_> {
                 out.push(u8::from(*is_commit));
             }
             Message::Prepare { request, .. } => put_header(out, kind::PREPARE, *request),
+            Message::Stage { request, transaction, index, .. } => {
+                put_header(out, kind::STAGE, *request);
+                put_version(out, transaction.0);
+                out.extend_from_slice(&index.to_le_bytes());
+            }
             Message::Prepared { request } => put_header(out, kind::PREPARED, *request),
             Message::Cancel { request, transaction } => {
                 put_header(out, kind::CANCEL, *request);
@@ -239,6 +244,7 @@ impl Message<'_> {
             | Message::KeyUsage { bytes }
             | Message::Rpc { bytes, .. }
             | Message::Prepare { bytes, .. }
+            | Message::Stage { bytes, .. }
             | Message::RunTransaction { bytes, .. }
             | Message::RpcReply { bytes, .. } => bytes,
             _ => &[],

@@ -52,3 +52,4 @@ pub(crate) const RPC_REPLY: u8 = 51;
 pub(crate) const RUN_TRANSACTION: u8 = 52;
 pub(crate) const DIGEST_WITH_DELETIONS: u8 = 53;
 pub(crate) const BUSY: u8 = 54;
+pub(crate) const STAGE: u8 = 55;

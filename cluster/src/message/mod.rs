@@ -59,6 +59,7 @@
 //! | 52 | RunTransaction | request, commands |
 //! | 53 | Digest with [`DigestScope::WithDeletions`] | as for kind 4 |
 //! | 54 | Busy | list of worker indexes |
+//! | 55 | Stage | request, transaction, index, [chunk] |
 //!
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, if a read needs only some
 //! elements of a collection, the IDs of those elements. Kind numbers are never reused. During a rolling
@@ -297,6 +298,9 @@ pub enum Message<'a> {
     /// read-only. Answered by [`Message::Prepared`], by [`Message::Conflict`] if a key has changed, or by
     /// [`Message::Failed`].
     Prepare { request: RequestId, bytes: &'a [u8] },
+    /// Store this [chunk](gyre_storage::BulkRows) for an intent that will follow. Empty `bytes` only keep the earlier
+    /// chunks from expiring. Answered by [`Message::Applied`] or [`Message::Failed`].
+    Stage { request: RequestId, transaction: TransactionId, index: u32, bytes: &'a [u8] },
     /// The keys have not changed since the transaction read them, and cannot change until its outcome is
     /// decided.
     Prepared { request: RequestId },
@@ -513,6 +517,7 @@ impl<'a> Message<'a> {
             | Message::CancelCas { request, .. }
             | Message::CasDecision { request, .. }
             | Message::Prepare { request, .. }
+            | Message::Stage { request, .. }
             | Message::Scan { request, .. }
             | Message::Count { request, .. }
             | Message::ClockRead { request }

@@ -2,7 +2,9 @@
 //! participant persists. A *participant* is a node that takes part in the two-phase commit because it stores
 //! one of the transaction's keys.
 
-use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
+use std::ops::Range;
+
+use gyre_storage::{BulkRows, Hlc, KeyRef, Record, Slot, Version};
 
 use crate::key::KeyBuf;
 use crate::level::QuorumMode;
@@ -35,6 +37,24 @@ pub struct TransactionPart {
     /// The field is `false` at the consistency level ONE, and also if the key has too few live replicas to
     /// form a quorum without fallbacks.
     pub(crate) needs_validation: bool,
+    /// The rows that the transaction writes in bulk. They are not in `rows`, and are no newer than the newest of those.
+    pub(crate) bulk: Option<Box<BulkPart>>,
+}
+
+/// The bulk writes of one key. Their chunks are *staged* on the participants before the prepare phase.
+#[derive(Clone, Debug)]
+pub(crate) struct BulkPart {
+    /// The indexes of the chunks that have yet to be applied. The chunks of a transaction are numbered consecutively.
+    pub(crate) chunks: Range<u32>,
+    pub(crate) oldest_timestamp: Hlc,
+    /// On the coordinator, the chunks that have yet to be staged.
+    pub(crate) unstaged: Vec<BulkRows>,
+}
+
+impl PartialEq for BulkPart {
+    fn eq(&self, other: &BulkPart) -> bool {
+        (&self.chunks, self.oldest_timestamp) == (&other.chunks, other.oldest_timestamp)
+    }
 }
 
 impl TransactionPart {
@@ -42,7 +62,7 @@ impl TransactionPart {
     /// writes `rows`.
     #[must_use]
     pub fn new(key: KeyBuf, read_digest: u64, rows: Record) -> TransactionPart {
-        TransactionPart { key, read_digest, rows, needs_validation: true }
+        TransactionPart { key, read_digest, rows, needs_validation: true, bulk: None }
     }
 
     pub fn key(&self) -> KeyRef<'_> {
@@ -52,6 +72,22 @@ impl TransactionPart {
     /// Whether the transaction writes the key.
     pub fn is_write(&self) -> bool {
         !self.rows.is_absent()
+    }
+
+    /// A lower bound on the versions of the written rows. Each command of the transaction has its own version, and a
+    /// hint must cover them all.
+    pub(crate) fn oldest_version(&self) -> Version {
+        let bulk = self.bulk.as_ref().map(|bulk| Version { hlc: bulk.oldest_timestamp, node: 0 });
+        self.rows
+            .rows(self.key())
+            .map(|row| row.version)
+            .chain(bulk)
+            .fold(self.rows.newest_version(), Version::min)
+    }
+
+    /// See [`BulkPart::chunks`].
+    pub(crate) fn chunks(&self) -> Range<u32> {
+        self.bulk.as_ref().map_or(0..0, |bulk| bulk.chunks.clone())
     }
 
     /// Whether this part passes validation on a replica that holds `record`. The key must not have changed

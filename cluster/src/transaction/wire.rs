@@ -11,7 +11,8 @@
 //! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }
 //! members = slot u16 | epoch u64 | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
 //! part    = database u8 | needs_validation u8 | key: length varint, bytes
-//!           | read_digest u64 | rows: length varint, bytes
+//!           | read_digest u64 | rows: length varint, bytes | option of bulk
+//! bulk    = first chunk u32 | end of chunks u32 | oldest timestamp u64
 //! state   = promised: ballot | option of vote | option of decision u8
 //! vote    = ballot | decision u8
 //! ballot  = round u32 | node u64
@@ -19,6 +20,7 @@
 
 use gyre_storage::{Hlc, KeyRef, Record, SLOTS};
 
+use super::intent::BulkPart;
 use super::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord, Vote};
 use super::{Intent, TransactionId, TransactionMembers, TransactionPart};
 use crate::key::KeyBuf;
@@ -51,6 +53,12 @@ impl Intent {
             put_length_prefixed(&mut out, part.key().key);
             out.extend_from_slice(&part.read_digest.to_le_bytes());
             put_length_prefixed(&mut out, part.rows.encoded());
+            put_option(&mut out, part.bulk.as_ref(), |out, bulk| {
+                out.extend_from_slice(
+                    [bulk.chunks.start, bulk.chunks.end].map(u32::to_le_bytes).as_flattened(),
+                );
+                put_u64(out, bulk.oldest_timestamp.0);
+            });
         }
         out
     }
@@ -71,7 +79,11 @@ impl Intent {
             let (db, needs_validation) = (reader.u8()?, reader.bool()?);
             let (key, read_digest) = (KeyBuf::of(KeyRef::new(db, reader.length_prefixed()?)), reader.u64()?);
             let rows = Record::decode(reader.length_prefixed()?).map_err(|_| Malformed)?;
-            parts.push(TransactionPart { key, read_digest, rows, needs_validation });
+            let bulk = reader.option(|reader| {
+                let (chunks, oldest_timestamp) = (reader.u32()?..reader.u32()?, Hlc(reader.u64()?));
+                Ok(Box::new(BulkPart { chunks, oldest_timestamp, unstaged: Vec::new() }))
+            })?;
+            parts.push(TransactionPart { key, read_digest, rows, needs_validation, bulk });
         }
         Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
     }
@@ -211,6 +223,13 @@ mod tests {
                     read_digest,
                     rows,
                     needs_validation,
+                    bulk: (db % 2 == 0).then(|| {
+                        Box::new(BulkPart {
+                            chunks: 1..db.into(),
+                            oldest_timestamp: version.hlc,
+                            unstaged: Vec::new(),
+                        })
+                    }),
                 }
             },
         )

@@ -6,6 +6,7 @@
 //! A *remote key* is a large collection of which the transaction has fetched only a *summary*: the record
 //! without its elements. See the `remote` module.
 
+mod bulk;
 mod evaluation_cache;
 mod remote;
 
@@ -16,7 +17,7 @@ use hashbrown::HashTable;
 
 use super::TransactionPart;
 use crate::key::KeyBuf;
-use crate::rmw::{self, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, limits};
+use crate::rmw::{self, ExpiryChange, NewRow, Rmw, RmwError, RmwReply, SetCondition, limits};
 use crate::topology::DatabaseRange;
 
 pub use evaluation_cache::EvaluationCache;
@@ -62,6 +63,7 @@ struct Entry {
     /// For a remote key, how many more bytes may be spent on running commands on a replica before the whole
     /// collection is fetched instead. If this is `Some`, `current` is only a summary.
     remote_budget_bytes: Option<usize>,
+    bulk: Option<Box<bulk::BulkWrites>>,
 }
 
 /// The context in which a transaction applies a read-modify-write.
@@ -82,7 +84,7 @@ pub struct WriteSetEnv<'a> {
 
 impl Entry {
     fn replace_current(&mut self, record: Record) {
-        self.remote_budget_bytes = None;
+        (self.remote_budget_bytes, self.bulk) = (None, None);
         self.original.get_or_insert(std::mem::replace(&mut self.current, record));
     }
 }
@@ -105,6 +107,10 @@ impl WriteSet {
                     .is_some_and(|own| (own.db, own.key) == (key.db, key.key))
         };
         self.positions.find(key.hash64(), has_key).map(|(_, position)| *position)
+    }
+
+    fn entry_mut(&mut self, key: KeyRef<'_>) -> &mut Entry {
+        self.position(key).and_then(|position| self.entries.get_mut(position)).expect("the key was read")
     }
 
     /// The transaction's view of `key`; `None` if the key must be read first.
@@ -138,6 +144,7 @@ impl WriteSet {
             written_rows: Record::ABSENT,
             flushed_creation: None,
             remote_budget_bytes: None,
+            bulk: None,
         });
     }
 
@@ -153,8 +160,8 @@ impl WriteSet {
         rmw: &Rmw<'_>,
         env: &WriteSetEnv<'_>,
     ) -> Result<RmwReply, RmwError> {
-        let entry = self.position(key).and_then(|position| self.entries.get_mut(position));
-        let entry = entry.ok_or(RmwError::BadContext)?;
+        let position = self.position(key).ok_or(RmwError::BadContext)?;
+        let entry = self.entries.get(position).expect("the position is valid");
         let actor = match rmw {
             Rmw::Collection { .. } => env.writer_id,
             // Do not use the counter cell of `env.actor`, which an `INCR` outside a transaction updates from
@@ -179,28 +186,39 @@ impl WriteSet {
             let set = Rmw::Set { value: value.as_bytes(), encoding: None, condition, expiry, get: false };
             effect.row = rmw::apply_in_transaction(&set, &entry.current, env.now, actor)?.row;
         }
-        if let Some(row) = effect.row {
-            let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;
-            limits::check_repeated_name_bytes(repeated_name_bytes)?;
-            self.repeated_name_bytes = repeated_name_bytes;
-            self.written_bytes -= entry.written_rows.bytes();
-            let version = (env.version_after)(entry.current.newest_version());
-            let row = row.to_row(key, version);
-            if row.cell == Cell::Register {
-                // A register row supersedes all earlier rows, so they need not be stored.
-                entry.written_rows = Record::from_row(&row);
-                entry.replace_current(entry.written_rows.clone());
-            } else {
-                debug_assert!(entry.remote_budget_bytes.is_none(), "a summary cannot be modified");
-                entry.original.get_or_insert_with(|| entry.current.clone());
-                let old_page_bytes = entry.current.modified_page_bytes();
-                entry.current.add(&row);
-                self.copied_page_bytes += entry.current.modified_page_bytes().saturating_sub(old_page_bytes);
-                entry.written_rows.add(&row);
-            }
-            self.written_bytes += entry.written_rows.bytes();
+        effect.row.map_or(Ok(()), |row| self.add_row_at(position, key, &row, env)).map(|()| effect.reply)
+    }
+
+    /// Writes `row`, with a new version, to `key`, whose entry is at `position`.
+    #[inline]
+    fn add_row_at(
+        &mut self,
+        position: usize,
+        key: KeyRef<'_>,
+        row: &NewRow,
+        env: &WriteSetEnv<'_>,
+    ) -> Result<(), RmwError> {
+        let entry = self.entries.get_mut(position).expect("the position is valid");
+        let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, row)?;
+        limits::check_repeated_name_bytes(repeated_name_bytes)?;
+        self.repeated_name_bytes = repeated_name_bytes;
+        self.written_bytes -= entry.written_rows.bytes();
+        let version = (env.version_after)(entry.current.newest_version());
+        let row = row.to_row(key, version);
+        if row.cell == Cell::Register {
+            // A register row supersedes all earlier rows, so they need not be stored.
+            entry.written_rows = Record::from_row(&row);
+            entry.replace_current(entry.written_rows.clone());
+        } else {
+            debug_assert!(entry.remote_budget_bytes.is_none(), "a summary cannot be modified");
+            entry.original.get_or_insert_with(|| entry.current.clone());
+            let old_page_bytes = entry.current.modified_page_bytes();
+            entry.current.add(&row);
+            self.copied_page_bytes += entry.current.modified_page_bytes().saturating_sub(old_page_bytes);
+            entry.written_rows.add(&row);
         }
-        Ok(effect.reply)
+        self.written_bytes += entry.written_rows.bytes();
+        Ok(())
     }
 
     /// The total size of the rows that the transaction has written, in bytes.
@@ -257,12 +275,14 @@ impl WriteSet {
     /// Removes all keys, and returns the input of the commit: one [`TransactionPart`] per key, with the
     /// digest of the record that was read and the rows to write.
     pub fn take_parts(&mut self) -> Vec<TransactionPart> {
+        let mut chunk_count = 0;
         let part = |entry: Entry| {
             // A key that was created and flushed leaves a tombstone, by which `WATCH` detects the write.
             let flushed_creation = entry.flushed_creation.filter(|_| entry.written_rows.is_absent());
             let rows = flushed_creation
                 .map_or(entry.written_rows, |version| Record::from_register(version, None, None));
-            TransactionPart::new(entry.key, entry.read_digest, rows)
+            let bulk = entry.bulk.map(|bulk| Box::new(bulk.into_part(&mut chunk_count)));
+            TransactionPart { bulk, ..TransactionPart::new(entry.key, entry.read_digest, rows) }
         };
         self.positions = HashTable::new();
         std::mem::take(&mut self.entries).into_iter().map(part).collect()

@@ -3,14 +3,15 @@
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_rdb::{Error, Value};
-use gyre_storage::{UnixMillis, ValueView};
+use gyre_storage::{SpillSpace, UnixMillis, ValueView};
 
 use crate::args::{is_keyword, parse_i64};
-use crate::dump::{check_restorable, from_rdb, to_rdb};
-use crate::environment::read_pages;
+use crate::dump::{CollectionBuilder, check_restorable, long_dump_reply, to_rdb};
+use crate::environment::{offload, read_pages};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
+use crate::multi_key::NewCollection;
 use crate::operation::{Rmw, RmwReply, SetCondition};
 use crate::replace::replace;
 use crate::spec::key_spec::key;
@@ -54,14 +55,30 @@ const STRING_TYPE: u8 = 0;
 const EXPANSION_FACTOR_MAX: usize = 32;
 const EXPANDED_BYTES_BASE: usize = 32 << 20;
 
+/// A larger payload of a collection is decoded on a disk thread.
+const INLINE_PAYLOAD_BYTES_MAX: usize = 128 << 10;
+
+/// A decoded payload: a collection, or else a string.
+type Decoded = Result<NewCollection, Vec<u8>>;
+
 /// `DUMP key`.
 async fn dump(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
-    let record = cx.read(cx.db(), args.get(1)).await?;
+    let record = match cx.read_summary(cx.db(), args.get(1)).await? {
+        record if !record.is_summary() => record,
+        _ if cx.is_in_transaction() => cx.read(cx.db(), args.get(1)).await?,
+        // A transaction moves to a node that stores the collection.
+        _ => return Err(CommandError::NeedsOffload),
+    };
     let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
     let encode = |value: Value| Reply::Bulk(gyre_rdb::dump(&value));
     if let Some(text) = ValueView::text(view) {
         return Ok(encode(Value::String(text.into_owned())));
+    }
+    if record.bytes() > cx.spill_space().inline_bytes_max() && cx.can_defer_reply() {
+        return Ok(
+            long_dump_reply(collection_of(&record, cx)).map_or(Reply::Null, |reply| cx.defer_reply(reply))
+        );
     }
     let (_copy, collection) = (Footprint::for_paged_copy(cx, &record)?, collection_of(&record, cx));
     read_pages(cx, &[], move |_| Ok(to_rdb(&collection).map_or(Reply::Null, encode))).await
@@ -105,7 +122,11 @@ impl RestoreOptions {
 async fn restore(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let options = RestoreOptions::parse(args.from(4))?;
     let key = args.get(1);
-    let (expiry, value) = match parse(cx, args, options) {
+    if is_large_collection(args.get(3)) && !cx.is_in_transaction() {
+        // Avoid decoding the payload twice.
+        return Err(CommandError::NeedsOffload);
+    }
+    let (expiry, value) = match parse(cx, args, options).await {
         Ok(parsed) => parsed,
         // If the key exists and an argument is also invalid, Redis replies with `BUSYKEY`.
         Err(_) if !options.may_replace && exists(cx, key).await? => return Err(KEY_EXISTS),
@@ -122,14 +143,11 @@ async fn restore(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
         }
         return Ok(Reply::Ok);
     }
-    check_restorable(&value)?;
     // Only a string is counted against the memory budget here, because a collection is counted inside
     // `replace`.
-    let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
+    let string_bytes = value.as_ref().err().map_or(0, Vec::len);
     let _expansion = Footprint::for_expansion(cx, string_bytes, args.get(3).len())?;
-    // `from_rdb` converts only collections. If the value is a string, `from_rdb` returns that string as its
-    // `Err`.
-    let is_written = match from_rdb(value, cx.now()) {
+    let is_written = match value {
         Ok(collection) => match replace(cx, (cx.db(), key), only_if_absent, expiry, collection).await {
             // Only a transaction can replace a string with a collection.
             Err(CommandError::WRONG_TYPE) if !cx.is_in_transaction() => {
@@ -149,19 +167,41 @@ async fn restore(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
 }
 
 /// Parses the TTL and the payload of `RESTORE` into the key's expiry time and value.
-fn parse(
+async fn parse(
     cx: &dyn DynKeyspace,
     args: &OwnedArgs,
     options: RestoreOptions,
-) -> Result<(Option<UnixMillis>, Value), CommandError> {
+) -> Result<(Option<UnixMillis>, Decoded), CommandError> {
     let ttl = u64::try_from(parse_i64(args.get(2))?).map_err(|_| BAD_TTL)?;
     let base_ms = if options.is_ttl_absolute { 0 } else { cx.now().0 };
     let expiry = (ttl > 0).then(|| UnixMillis(base_ms.saturating_add(ttl)));
-    match gyre_rdb::restore(args.get(3), decoded_bytes_max(cx, args.get(3))) {
+    let (payload, now, bytes_max) = (args.get(3), cx.now(), decoded_bytes_max(cx, args.get(3)));
+    if !is_large_collection(payload) {
+        return Ok((expiry, decode(payload, bytes_max, now, cx.spill_space())?));
+    }
+    let (payload, space) = (payload.to_vec(), cx.spill_space().clone());
+    Ok((expiry, offload(cx, move || decode(&payload, bytes_max, now, &space)).await?))
+}
+
+fn is_large_collection(payload: &[u8]) -> bool {
+    payload.len() > INLINE_PAYLOAD_BYTES_MAX && payload.first() != Some(&STRING_TYPE)
+}
+
+fn decode(
+    payload: &[u8],
+    bytes_max: u64,
+    now: UnixMillis,
+    space: &SpillSpace,
+) -> Result<Decoded, CommandError> {
+    let mut builder = CollectionBuilder::new(space, now);
+    match gyre_rdb::restore_in_parts(payload, bytes_max, &mut |part| drop(builder.add(part))) {
         Err(Error::TooLarge { bytes_max }) => Err(text_error(format!(
             "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
         ))),
-        Ok(value) if !value.is_empty_collection() => Ok((expiry, value)),
+        Ok(last_part) => match check_restorable(&last_part).map(|()| builder.finish(last_part))? {
+            Ok(collection) if collection.elements.len() == 0 => Err(BAD_DATA),
+            decoded => Ok(decoded),
+        },
         Err(Error::Checksum) => Err(BAD_CHECKSUM),
         _ => Err(BAD_DATA),
     }

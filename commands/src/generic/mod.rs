@@ -8,13 +8,13 @@ pub(crate) mod sort;
 use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{Record, UnixMillis, ValueView};
 
-use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
+use crate::multi_key::NewCollection;
 use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use crate::options;
-use crate::replace::{contents, replace};
+use crate::replace::replace;
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler, KeyOp, Traits};
 use crate::value::{exists, type_name};
@@ -168,10 +168,8 @@ async fn write_copy(
         Some(ValueView::Elements(kind)) => {
             // For a large collection, `read_summary` may have omitted the elements, which are needed now.
             let record = if record.is_summary() { cx.read(from.0, from.1).await? } else { record.clone() };
-            let collection = {
-                let _copy = Footprint::for_paged_copy(cx, &record)?;
-                read_pages(cx, &[], move |_| Ok(contents(&record, kind))).await?
-            };
+            let elements = record.elements().expect("the key holds a collection").scan_collection(kind);
+            let collection = NewCollection { kind, elements };
             let only_if_absent = condition == SetCondition::Nx;
             replace(cx, to, only_if_absent, expiry, collection).await?
         }

@@ -4,21 +4,23 @@
 use std::borrow::Cow;
 
 use gyre_protocol::{OwnedArgs, Reply};
-use gyre_storage::{ElementKind, ValueView};
+use gyre_storage::{ElementKind, ElementScan, ValueView};
 
 use crate::args::is_keyword;
-use crate::collection::CollectionCommand;
+use crate::collection::{CollectionCommand, QueryReply};
+use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::hash::hget;
-use crate::keyspace::DynKeyspace;
-use crate::multi_key::NewCollection;
+use crate::keyspace::{DynKeyspace, finish_reply};
+use crate::multi_key::{NewCollection, list_element};
+use crate::range_reply::{RangeFormat, RangeReply};
 use crate::records::Records;
 use crate::replace::replace;
 use crate::sort::{SortLookup, SortOptions};
 use crate::spec::key_spec::{derived_keys, key, key_anywhere_after};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
-use crate::value::read_collection;
+use crate::value::{collection_of, read_collection};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -44,14 +46,17 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// from the pattern of a `BY` or `GET` option.
 const LOOKUPS_PER_BATCH: usize = 512;
 
+const FORMAT: RangeFormat = RangeFormat::Array(|element| Reply::bulk(element.value()));
+
 /// The internal command `gyre.sort key <client|script> option …`: returns the elements after sorting and
 /// `LIMIT`. It can run on the key's primary, so it is used only if the order does not depend on other keys.
-/// The caller applies `GET` and `STORE`.
+/// The caller applies `GET` and `STORE`. The reply is nil if the command takes too long.
 pub(crate) const SORT_ELEMENTS: CollectionCommand = CollectionCommand::internal("gyre.sort", |key, args| {
     let (caller, args) = args.split_first().ok_or(CommandError::SYNTAX)?;
     let mut options = SortOptions::parse(args, true)?;
     options.is_for_script = is_keyword(caller, "script");
-    Ok(Reply::Array(options.run(key, &[])?.elements.into_iter().map(Reply::Bulk).collect()))
+    let sort = || Ok(RangeReply::new(options.run(key, &[])?, FORMAT).into_reply());
+    key.search(sort).unwrap_or(Ok(Reply::Null))
 });
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
@@ -65,32 +70,52 @@ async fn sort(cx: &dyn DynKeyspace, args: &OwnedArgs, may_store: bool) -> Comman
         let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");
         return Err(text_error(text));
     }
-    let footprint = Footprint::default();
-    let sort_result = if options.has_external_weights() {
-        let source = read_collection(cx, args.get(1)).await?;
-        footprint.add_values(cx, options.lookups_bytes(&source))?;
-        options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?
-    } else {
-        let caller: &[u8] = if options.is_for_script { b"script" } else { b"client" };
-        let reply = cx.query(SORT_ELEMENTS, args.get(1), &[&[caller], &argv[..]].concat()).await?;
-        let Reply::Array(items) = reply else { return Err(CommandError::MALFORMED_REPLY) };
-        let bytes = |item| if let Reply::Bulk(bytes) = item { Some(bytes) } else { None };
-        options.with_sorted(items.into_iter().filter_map(bytes).collect())
-    };
-    footprint.add_values(cx, sort_result.bytes_for_get_options())?;
-    let get_option_values = look_up(cx, sort_result.lookups(), &footprint).await?;
+    let (mut elements, is_paged) = sorted_elements(cx, args.get(1), &options, &argv).await?;
+    if options.has_get_options() {
+        let (footprint, reply) = (Footprint::default(), RangeReply::new(elements.clone(), FORMAT));
+        footprint.add_value(cx, read_pages(cx, &[], move |_| Ok(reply.memory_bytes(usize::MAX))).await?)?;
+        let sort_result = options.with_sorted(elements);
+        footprint.add_values(cx, sort_result.bytes_for_get_options())?;
+        let get_option_values = look_up(cx, sort_result.lookups(), &footprint).await?;
+        if options.destination.is_none() {
+            return Ok(sort_result.into_reply(get_option_values));
+        }
+        let values = sort_result.values(get_option_values).into_iter();
+        elements = ElementScan::spool(
+            cx.spill_space(),
+            values.map(|value| list_element(&value.unwrap_or_default())),
+        );
+    }
     let Some(destination) = &options.destination else {
-        return Ok(sort_result.into_reply(get_option_values));
+        return finish_reply(cx, QueryReply::of(RangeReply::new(elements, FORMAT), is_paged)).await;
     };
-    let values = sort_result.values(get_option_values);
-    // `replace` counts the values against the memory budget itself, so release them from `footprint` to avoid
-    // counting them twice.
-    drop(footprint);
-    let count = Reply::count(values.len());
-    let elements = values.into_iter().map(|value| (Vec::new(), value.unwrap_or_default())).collect();
-    replace(cx, (cx.db(), destination), false, None, NewCollection { kind: ElementKind::List, elements })
-        .await?;
-    Ok(count)
+    let (count, collection) = (elements.len(), NewCollection { kind: ElementKind::List, elements });
+    replace(cx, (cx.db(), destination), false, None, collection).await.map(|_| Reply::count(count))
+}
+
+/// The elements of `key` after sorting and `LIMIT`, and whether they may not fit in memory. `options` were parsed from
+/// `args`.
+async fn sorted_elements(
+    cx: &dyn DynKeyspace,
+    key: &[u8],
+    options: &SortOptions,
+    args: &[&[u8]],
+) -> Result<(ElementScan, bool), CommandError> {
+    let record = cx.read_summary(cx.db(), key).await?;
+    if record.is_summary() && !options.has_external_weights() {
+        let caller: &[u8] = if options.is_for_script { b"script" } else { b"client" };
+        if let Reply::Array(items) = cx.query(SORT_ELEMENTS, key, &[&[caller], args].concat()).await? {
+            let element =
+                |item| if let Reply::Bulk(bytes) = item { Some(list_element(&bytes)) } else { None };
+            return Ok((ElementScan::spool(cx.spill_space(), items.into_iter().filter_map(element)), false));
+        }
+    }
+    let source =
+        if record.is_summary() { read_collection(cx, key).await? } else { collection_of(&record, cx) };
+    let (source, footprint) = (source.offloaded(cx.spill_space()), Footprint::default());
+    footprint.add_values(cx, options.lookups_bytes(&source))?;
+    let (weights, options) = (look_up(cx, options.lookups(&source), &footprint).await?, options.clone());
+    read_pages(cx, &[], move |_| Ok((options.run(&source, &weights)?, source.is_paged()))).await
 }
 
 /// The first option in `args` that makes SORT read keys other than the key that is being sorted: `GET`, or

@@ -132,6 +132,11 @@ impl Overlay {
         self.changed.insert(id, element);
     }
 
+    /// Subtracts an element that is removed by other means from the length.
+    pub(super) fn count_removal(&mut self, kind: ElementKind) {
+        self.len_delta.get_mut(kind as usize).into_iter().for_each(|len_delta| *len_delta -= 1);
+    }
+
     /// Like [`Elements::score_rank`], with the changes applied.
     pub(super) fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
         let ScoreChanges { added, removed } = self.score_changes.get_or_init(|| {

@@ -189,7 +189,7 @@ fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let range = parse_index_range(key, args)?;
     // As in Redis, the key counts as modified for `WATCH` even if no element is removed.
     key.touch();
-    key.remove_scanned(key.scan(KIND, 0..range.start).chain(key.scan(KIND, range.end..usize::MAX)));
+    key.remove_scanned(key.scan(KIND, 0..range.start).chain(key.scan(KIND, range.end..usize::MAX)))?;
     Ok(Reply::Ok)
 }
 
@@ -216,7 +216,7 @@ fn linsert(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         return Err(CommandError::SYNTAX);
     }
     key.check_kind(KIND)?;
-    let pivot_index = key.scan_all(KIND).position(|candidate| candidate.value() == pivot);
+    let pivot_index = key.search(|| key.scan_all(KIND).position(|candidate| candidate.value() == pivot))?;
     let Some(pivot_index) = pivot_index else {
         return Ok(Reply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
     };
@@ -234,7 +234,7 @@ fn lrem(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let (end, limit) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
     let limit = if limit == 0 { usize::MAX } else { limit };
     let matching = enumerate_from(key, end).filter(|(_, candidate)| candidate.value() == element).take(limit);
-    Ok(Reply::count(key.remove_scanned(matching.map(|(_, candidate)| candidate))))
+    Ok(Reply::count(key.remove_scanned(matching.map(|(_, candidate)| candidate))?))
 }
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of

@@ -68,6 +68,15 @@ pub fn has_expired_elements(record: &Record, now: UnixMillis) -> bool {
     record.elements().is_some_and(had_value) && !record.is_live(now)
 }
 
+/// Whether the key is an expired collection whose elements are too many for [`clear_expired`].
+pub(crate) fn is_large_and_expired(record: &Record, now: UnixMillis) -> bool {
+    let is_large = |elements: &Elements| {
+        let kinds = elements.kind().into_iter().chain([ElementKind::StreamEntry]);
+        kinds.map(|kind| elements.len(kind)).sum::<usize>() > elements.inline_removals_max()
+    };
+    record.elements().is_some_and(is_large) && has_expired_elements(record, now)
+}
+
 /// Extends `patch` to delete the old contents of `record` and to clear the record's expiry. This is needed if
 /// the key has ceased to exist without a tombstone, usually because it has expired. The elements that `patch`
 /// adds then form a new value, to which the old expiry does not apply.

@@ -17,6 +17,7 @@
 //! the newest sibling as the key's value and write a register row, which replaces all siblings.
 
 pub mod bitfield;
+mod bulk;
 pub mod context;
 pub(crate) mod counter;
 mod edit;
@@ -47,6 +48,7 @@ use edit::StringEditor;
 use crate::error::CommandResult;
 
 pub use crate::error::RmwError;
+pub use bulk::BulkWrite;
 pub use elements::{has_expired_elements, key_view, put_command};
 pub use siblings::{
     ACTORS_REBASE_THRESHOLD, SIBLING_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_TOTAL_BYTES_MAX,

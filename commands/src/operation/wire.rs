@@ -178,6 +178,7 @@ const ERROR_TEXT: u8 = 0;
 const ERROR_RMW: u8 = 1;
 const ERROR_INVALID_OPTIONS: u8 = 2;
 const ERROR_LONG_REPLY: u8 = 3;
+const ERROR_NEEDS_OFFLOAD: u8 = 4;
 
 impl RmwReply {
     /// Appends the encoding to `out`.
@@ -239,6 +240,7 @@ fn encode_collection_error(error: &CommandError, out: &mut Vec<u8>) {
     match error {
         CommandError::Rmw(error) => out.extend([ERROR_RMW, *error as u8]),
         CommandError::InvalidOptions => out.push(ERROR_INVALID_OPTIONS),
+        CommandError::NeedsOffload => out.push(ERROR_NEEDS_OFFLOAD),
         CommandError::LongReply => out.push(ERROR_LONG_REPLY),
         other => put_tagged(out, ERROR_TEXT, other.to_string().as_bytes()),
     }
@@ -247,6 +249,7 @@ fn encode_collection_error(error: &CommandError, out: &mut Vec<u8>) {
 fn decode_collection_result(bytes: &[u8]) -> Result<CommandResult, Malformed> {
     Ok(match bytes {
         &[ERROR, ERROR_RMW, code] => Err(RmwError::from_code(code)?.into()),
+        [ERROR, ERROR_NEEDS_OFFLOAD] => Err(CommandError::NeedsOffload),
         [ERROR, ERROR_LONG_REPLY] => Err(CommandError::LongReply),
         [ERROR, ERROR_INVALID_OPTIONS] => Err(CommandError::InvalidOptions),
         [ERROR, ERROR_TEXT, text @ ..] => {

@@ -2,16 +2,17 @@
 //! which is treated as a sorted set in which every score is 1. This module also implements `ZRANGESTORE`.
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementKind, encode_score};
+use gyre_storage::{Element, ElementId, ElementKind, Sorter};
+use itertools::Itertools;
 
-use super::range::{RangeForm, select_range};
-use super::{KIND, NameAndScore, members_reply};
+use super::KIND;
+use super::range::{RangeForm, members_format, select_range};
 use crate::algebra::{SourceKey, diff, intersect, parse_limit};
 use crate::args::{is_keyword, parse_double, parse_i64};
 use crate::error::{CommandError, text_error};
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
-use crate::multi_key::destination_and_one_source;
+use crate::multi_key::{destination_and_one_source, spill_space};
 use crate::spec::key_spec::{counted_keys, key, keys};
 use crate::spec::{CommandSpec, Group, Handler, Lookups};
 use crate::{KeyPositions, MultiKeyResult, score};
@@ -115,11 +116,13 @@ fn combine_and_reply(
     operation: Operation,
 ) -> Result<MultiKeyResult, CommandError> {
     let options = args.get(1 + keys.len()..).unwrap_or_default();
-    let (mut members, with_scores) = combine(keys, options, operation, true)?;
-    members.sort_by(|(a, a_score), (b, b_score)| {
-        (encode_score(*a_score), a.name()).cmp(&(encode_score(*b_score), b.name()))
-    });
-    Ok(MultiKeyResult::reply_only(members_reply(names_and_scores(&members), with_scores)))
+    combine(keys, options, operation, true, |members, with_scores| {
+        MultiKeyResult::list(
+            keys,
+            Sorter::by_score(&spill_space(keys)).sort(members),
+            members_format(with_scores),
+        )
+    })
 }
 
 /// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`, `ZINTERSTORE` and
@@ -130,7 +133,7 @@ fn combine_and_store(
     operation: Operation,
 ) -> Result<MultiKeyResult, CommandError> {
     let options = args.get(2 + keys.len()..).unwrap_or_default();
-    Ok(store_as_sorted_set(names_and_scores(&combine(keys, options, operation, false)?.0)))
+    combine(keys, options, operation, false, |members, _| MultiKeyResult::store(keys, KIND, members))
 }
 
 /// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
@@ -145,19 +148,25 @@ fn zintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, Comman
 fn zrangestore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CommandError> {
     let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CommandError::SYNTAX) };
     let (members, _) = select_range(source, range, RangeForm::ZRANGESTORE)?;
-    Ok(MultiKeyResult::store_and_count(
-        KIND,
-        members.map(|member| (member.name().to_vec(), member.value().to_vec())),
-    ))
+    Ok(store_as_sorted_set(source, members))
 }
 
 /// The result of a command that stores `members` as a sorted set at the destination key, and replies with the
 /// number of members.
-pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = NameAndScore<'a>>) -> MultiKeyResult {
-    MultiKeyResult::store_and_count(
+pub(crate) fn store_as_sorted_set(
+    source: &KeyView,
+    members: impl Iterator<Item = Element>,
+) -> MultiKeyResult {
+    MultiKeyResult::store(
+        std::slice::from_ref(source),
         KIND,
-        members.map(|(name, score)| (name.to_vec(), score::encode(score).to_vec())),
+        Sorter::by_id(&source.spill_space()).sort(members),
     )
+}
+
+/// `member`, which belongs to a set or sorted set, as a member of a sorted set with `score`.
+pub(crate) fn with_score(member: &Element, score: f64) -> Element {
+    Element::new(ElementId { kind: KIND, ..member.id }, member.version, member.name(), &score::encode(score))
 }
 
 /// Interprets each of `keys` as a sorted set or a set. Fails if a key holds another type.
@@ -165,15 +174,16 @@ fn to_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CommandError> {
     keys.iter().map(|key| SourceKey::new(key, &[KIND, ElementKind::Set])).collect()
 }
 
-/// Parses `options`, and applies `operation` to `keys`. Returns the resulting members with their scores, in
-/// no particular order, and whether `WITHSCORES` was given. That option is accepted only if
+/// Parses `options`, and applies `operation` to `keys`. Passes the resulting members to `finish`, in
+/// ID order, and whether `WITHSCORES` was given. That option is accepted only if
 /// `allows_withscores` is true.
 fn combine(
     keys: &[KeyView],
     mut options: &[&[u8]],
     operation: Operation,
     allows_withscores: bool,
-) -> Result<(Vec<(Element, f64)>, bool), CommandError> {
+    finish: impl FnOnce(&mut dyn Iterator<Item = Element>, bool) -> MultiKeyResult,
+) -> Result<MultiKeyResult, CommandError> {
     let sources = to_sources(keys)?;
     let (mut weights, mut aggregate, mut with_scores): (_, Aggregate, _) =
         (vec![1.0; keys.len()], sum, false);
@@ -210,16 +220,12 @@ fn combine(
     // Sort the sources from smallest to largest, as Redis does. The order in which scores are summed affects
     // floating-point rounding, so another order could give a different result than in Redis.
     weighted.sort_by_key(|weighted| weighted.source.len());
-    let members = match operation {
-        Union => union(&weighted, aggregate),
-        Intersection => intersection(&weighted, aggregate),
-        Difference => diff(&sources).map(|member| (member.clone(), score_of(&member))).collect(),
+    let members: &mut dyn Iterator<Item = (Element, f64)> = match operation {
+        Union => &mut union(&weighted, aggregate),
+        Intersection => &mut intersection(&weighted, aggregate),
+        Difference => &mut diff(&sources).map(|member| (member.clone(), score_of(&member))),
     };
-    Ok((members, with_scores))
-}
-
-fn names_and_scores(members: &[(Element, f64)]) -> impl Iterator<Item = NameAndScore<'_>> {
-    members.iter().map(|(member, score)| (member.name(), *score))
+    Ok(finish(&mut members.map(|(member, score)| with_score(&member, score)), with_scores))
 }
 
 /// Combines two scores of the same member.
@@ -257,28 +263,28 @@ impl WeightedSource<'_> {
     }
 }
 
-fn union(sources: &[WeightedSource<'_>], aggregate: Aggregate) -> Vec<(Element, f64)> {
-    let mut weighted_members: Vec<(Element, f64)> =
-        sources.iter().copied().flat_map(WeightedSource::members).collect();
-    // A member has the same raw ID in every source, so sorting makes its occurrences adjacent.
-    weighted_members.sort_by_key(|(member, _)| member.id.raw);
-    weighted_members.dedup_by(|(next, score), (member, aggregated_score)| {
-        let is_same_member = next.id.raw == member.id.raw;
-        if is_same_member {
-            *aggregated_score = aggregate(*aggregated_score, *score);
-        }
-        is_same_member
-    });
-    weighted_members
+#[expect(clippy::result_large_err, reason = "`coalesce` returns both items in `Err`")]
+fn union(sources: &[WeightedSource<'_>], aggregate: Aggregate) -> impl Iterator<Item = (Element, f64)> {
+    // A member has the same raw ID in every source, so merging makes its occurrences adjacent.
+    let runs = sources
+        .iter()
+        .enumerate()
+        .map(|(index, source)| source.members().map(move |member| ((member.0.id.raw, index), member)));
+    let merged = runs.kmerge_by(|one, other| one.0 < other.0).map(|(_, member)| member);
+    merged.coalesce(move |one, next| {
+        if one.0.id.raw == next.0.id.raw { Ok((one.0, aggregate(one.1, next.1))) } else { Err((one, next)) }
+    })
 }
 
-fn intersection(sources: &[WeightedSource<'_>], aggregate: Aggregate) -> Vec<(Element, f64)> {
-    let Some((smallest_source, other_sources)) = sources.split_first() else { return Vec::new() };
-    let with_aggregated_score = |(member, score): (Element, f64)| {
+fn intersection(
+    sources: &[WeightedSource<'_>],
+    aggregate: Aggregate,
+) -> impl Iterator<Item = (Element, f64)> {
+    let with_aggregated_score = move |(member, score): (Element, f64)| {
         let aggregate_with = |score, other: &WeightedSource| Some(aggregate(score, other.score(&member)?));
-        other_sources.iter().try_fold(score, aggregate_with).map(|score| (member, score))
+        sources.iter().skip(1).try_fold(score, aggregate_with).map(|score| (member, score))
     };
-    smallest_source.members().filter_map(with_aggregated_score).collect()
+    sources.iter().take(1).flat_map(|smallest| smallest.members()).filter_map(with_aggregated_score)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
 pub(crate) use add::{ZaddOptions, add_members};
-pub(crate) use algebra::store_as_sorted_set;
+pub(crate) use algebra::{store_as_sorted_set, with_score};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[

@@ -257,19 +257,22 @@ pub(super) fn select_range(
 /// `ZRANGE`, and the older commands that it replaces, such as `ZREVRANGE` and `ZRANGEBYSCORE`.
 fn zrange(key: &mut KeyView, args: &[&[u8]], form: RangeForm) -> CommandResult {
     let (members, with_scores) = select_range(key, args, form)?;
-    let format = if with_scores {
+    key.reply_with(members, members_format(with_scores))
+}
+
+pub(super) fn members_format(with_scores: bool) -> RangeFormat {
+    if with_scores {
         RangeFormat::Pairs(|member| Reply::Double(member.score()))
     } else {
         RangeFormat::Array(|member| Reply::bulk(member.name()))
-    };
-    key.reply_with(members, format)
+    }
 }
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`. Returns the number of members
 /// removed.
 fn remove(key: &mut KeyView, args: &[&[u8]], by: RangeBy) -> CommandResult {
     let ranks = ranks(key, args, by)?;
-    Ok(Reply::count(key.remove_scanned(key.elements().scan_by_score(ranks))))
+    Ok(Reply::count(key.remove_scanned(key.elements().scan_by_score(ranks))?))
 }
 
 /// `ZCOUNT key min max`.

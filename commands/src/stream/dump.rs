@@ -3,19 +3,22 @@
 use std::collections::BTreeMap;
 
 use gyre_rdb as rdb;
-use gyre_storage::{ElementKind, Elements, UnixMillis};
+use gyre_storage::{Element, ElementKind, ElementScan, Elements, UnixMillis};
 
+use super::entry;
 use super::id::Id;
 use super::state::{Consumer, Group, StreamHeader};
-use super::{entry, pack_element};
 use crate::{CommandEnv, KeyView};
 
-/// Converts the stream in `key` to its RDB representation.
-pub(crate) fn to_rdb(key: &KeyView) -> rdb::StreamValue {
-    let entries = key.iter(ElementKind::StreamEntry, 0).map(|element| rdb::StreamEntry {
+/// Converts `entries` to their RDB representation, together with the metadata and groups of the stream in `key`.
+pub(crate) fn to_rdb(entries: &[Element], key: Option<&KeyView>) -> rdb::StreamValue {
+    let entries = entries.iter().map(|element| rdb::StreamEntry {
         id: entry::id_of(element).0,
         fields_and_values: entry::fields_and_values(element).map(<[u8]>::to_vec).collect(),
     });
+    let Some(key) = key else {
+        return rdb::StreamValue { entries: entries.collect(), ..rdb::StreamValue::default() };
+    };
     let header = StreamHeader::aggregate(key);
     rdb::StreamValue {
         entries: entries.collect(),
@@ -55,9 +58,8 @@ fn group_to_rdb(key: &KeyView, group: &Group) -> rdb::ConsumerGroup {
     }
 }
 
-/// Converts `stream` to the elements of a key. Each element is encoded as a name and a value by
-/// [`pack_element`].
-pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u8>, Vec<u8>)> {
+/// Converts `stream` to the elements of a key.
+pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> ElementScan {
     let key = &mut KeyView::new(Elements::default(), None, CommandEnv { now, actor: 0, random_seed: 0 });
     for entry in &stream.entries {
         let fields: Vec<&[u8]> = entry.fields_and_values.iter().map(Vec::as_slice).collect();
@@ -87,9 +89,5 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
             stored_pending.write(key);
         }
     }
-    [ElementKind::Stream, ElementKind::StreamEntry]
-        .into_iter()
-        .flat_map(|kind| key.iter(kind, 0))
-        .map(pack_element)
-        .collect()
+    key.elements().scan_collection(ElementKind::Stream)
 }

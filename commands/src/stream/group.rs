@@ -111,7 +111,7 @@ fn create(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let mut group = Group::new(name);
     // Remove anything that remains of an earlier group with this name. If one side of a network partition
     // destroyed that group, the other side may have added pending entries to the group in the meantime.
-    group.remove(key);
+    key.remove_all(group.elements(key).map(|element| element.id));
     group.set_start(key, start);
     group.entries_read = options.entries_read;
     group.write(key);
@@ -143,7 +143,7 @@ fn destroy(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     }
     let group = Group::find(key, group);
     if let Some(group) = &group {
-        group.remove(key);
+        key.remove_scanned(group.elements(key))?;
     }
     Ok(Reply::flag(group.is_some()))
 }

@@ -145,7 +145,7 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     });
     entry::add(key, id, Some(own_header.last_id), unparsed_args);
     if let Some(trim) = trim {
-        trim.run(key, entries_added.wrapping_add(1));
+        trim.run(key, entries_added.wrapping_add(1))?;
     }
     Ok(Reply::Bulk(id.text()))
 }
@@ -229,7 +229,7 @@ fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     if !stream_exists(key)? {
         return Ok(Reply::Integer(0));
     }
-    Ok(Reply::count(trim.map_or(0, |trim| trim.run(key, StreamHeader::aggregate(key).entries_added))))
+    Ok(Reply::count(trim.map_or(Ok(0), |trim| trim.run(key, StreamHeader::aggregate(key).entries_added))?))
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.

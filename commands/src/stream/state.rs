@@ -256,14 +256,11 @@ impl Group {
         key.put_by_id(element_id(self.number, 0, 0, SHARED_RANK), &self.name, &value);
     }
 
-    /// Removes the group with its consumers and pending entries.
-    pub(super) fn remove(&self, key: &mut KeyView) {
-        let elements = key.iter(KIND, key.index_of(element_id(self.number, 0, 0, 0)));
-        let element_ids = elements
-            .map(|element| element.id)
-            .take_while(|element_id| element_id.raw >> GROUP_SHIFT == self.number);
-        let element_ids: Vec<ElementId> = element_ids.collect();
-        key.remove_all(element_ids);
+    /// The elements of the group, of its consumers and of its pending entries.
+    pub(super) fn elements(&self, key: &KeyView) -> impl Iterator<Item = Element> + use<> {
+        let (number, first_index) = (self.number, key.index_of(element_id(self.number, 0, 0, 0)));
+        key.scan(KIND, first_index..usize::MAX)
+            .take_while(move |element| element.id.raw >> GROUP_SHIFT == number)
     }
 
     /// Positions the group so that exactly the entries after `start_id` are delivered.

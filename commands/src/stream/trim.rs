@@ -113,7 +113,7 @@ impl Options {
 impl Trim {
     /// Trims the stream, and returns the number of entries removed. `entries_added` is the number of entries
     /// that have ever been added to the stream.
-    pub(super) fn run(self, key: &mut KeyView, entries_added: u64) -> usize {
+    pub(super) fn run(self, key: &mut KeyView, entries_added: u64) -> Result<usize, CommandError> {
         let length = key.len(ElementKind::StreamEntry);
         let excess_count = match self.strategy {
             Strategy::MaxLen(max_count) => length.saturating_sub(max_count),
@@ -124,7 +124,7 @@ impl Trim {
             Some(max_count) => entries_in_whole_blocks(entries_added, length, excess_count.min(max_count)),
         };
         if count == 0 {
-            return 0;
+            return Ok(0);
         }
         key.remove_scanned(key.scan(ElementKind::StreamEntry, 0..count))
     }

@@ -80,11 +80,12 @@ const SECTIONS: &[&[CommandSpec]] = &[
 ];
 
 /// `gyre.combine key command argument …`: runs a [`Handler::Combine`] whose only source is `key`, and returns
-/// the result instead of storing it.
+/// the result instead of storing it. Replies with nil if the command takes too long.
 pub(crate) const COMBINE: CollectionCommand = CollectionCommand::internal("gyre.combine", |key, args| {
     let (name, args) = args.split_first().ok_or(CommandError::SYNTAX)?;
     let command = lookup(name).and_then(CommandSpec::combiner).ok_or(CommandError::SYNTAX)?;
-    Ok((command.run)(std::slice::from_ref(key), args)?.pack())
+    key.search(|| Ok((command.run)(std::slice::from_ref(key), args)?.pack()))
+        .unwrap_or(Ok(gyre_protocol::Reply::Null))
 });
 
 /// The internal commands, which handlers run on a collection as steps of other commands. They are listed here

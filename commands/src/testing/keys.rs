@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use gyre_storage::{ElementId, Elements, Hlc, Patch, UnixMillis, Version};
+use gyre_storage::{Elements, Hlc, Patch, UnixMillis, Version};
 
-use crate::{Combiner, CommandEnv, CommandError, CommandResult, KeyView, table};
+use crate::{Combiner, CommandEnv, CommandError, CommandResult, KeyView, MultiKeyResult, table};
 
 #[derive(Default)]
 pub(crate) struct Keyspace {
@@ -56,17 +56,21 @@ impl Keyspace {
         let keys = (command.key_positions)(args)?;
         let sources = args.get(keys.sources).unwrap_or_default();
         let sources: Vec<KeyView> = sources.iter().map(|key| self.key_view(key)).collect();
-        let result = (command.run)(&sources, args)?;
-        let destination = keys.destination.and_then(|index| args.get(index));
-        if let (Some(collection), Some(destination)) = (result.new_collection, destination) {
-            let mut patch = Patch::default();
-            for (name, value) in &collection.elements {
-                patch.put(ElementId::from_name(collection.kind, name), name, value);
-            }
-            self.keys.remove(*destination);
-            self.commit(destination, patch);
-        }
-        Ok(result.reply)
+        let collection = match (command.run)(&sources, args)? {
+            result @ MultiKeyResult::Reply(_) => return Ok(result.into_reply()),
+            MultiKeyResult::Store(collection) => collection,
+        };
+        assert!(collection.elements.clone().is_sorted_by(|one, next| one.id < next.id));
+        let destination =
+            *keys.destination.and_then(|index| args.get(index)).expect("the command stores its result");
+        let mut patch = Patch::default();
+        collection
+            .elements
+            .clone()
+            .for_each(|element| patch.put(element.id, element.name(), element.value()));
+        self.keys.remove(destination);
+        self.commit(destination, patch);
+        Ok(gyre_protocol::Reply::count(collection.elements.len()))
     }
 
     fn commit(&mut self, key: &[u8], patch: Patch) {

@@ -4,7 +4,10 @@
 //! store). The RPCs have no side effects, so if one fails, the caller reads the whole record instead.
 //!
 //! ```text
-//! request = 1 u8 | level u8 | db u8 | length, key | evaluation request, or nothing to request a summary
+//! request = 1 u8 | level u8 | db u8 | length, key | body
+//! body    = nothing, to request a summary
+//!        or EVALUATE | evaluation request
+//!        or READ_BATCH | delta cursor
 //! ```
 
 use std::cell::RefCell;
@@ -15,13 +18,17 @@ use gyre_cluster::rmw::{Rmw, RmwError, RmwReply};
 use gyre_cluster::transaction::{Evaluation, EvaluationCache, WriteSet};
 use gyre_cluster::wire::{Reader, put_length_prefixed};
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, Projection, Record, with_page_reads};
+use gyre_storage::{DeltaCursor, Hlc, KeyRef, Projection, Record, RecordLoader, with_page_reads};
 
+use super::bulk::read_pages;
 use super::{Attempt, AttemptHost, Interruption, ReadSource};
 
 /// The first byte of a request for [`serve_remote_key`](crate::Executor::serve_remote_key). No RESP request
 /// or forwarded transaction starts with it.
 pub const REMOTE_KEY_MARKER: u8 = 1;
+
+const EVALUATE: u8 = 0;
+const READ_BATCH: u8 = 1;
 
 /// Asks the primary of `key` to read the key at `level` and return its [summary](Record::encode_summary).
 pub async fn fetch_record_summary(host: &impl AttemptHost, key: KeyRef<'_>, level: Level) -> Option<Record> {
@@ -58,11 +65,16 @@ pub(crate) async fn serve_remote_key(
     };
     match reader.take_remaining() {
         [] => record.encode_summary(),
-        evaluation => {
+        [READ_BATCH, cursor @ ..] => {
+            let cursor = DeltaCursor::decode(cursor)?.encode();
+            read_pages(host, move || Ok(record.into_delta(&cursor)?.encoded().to_vec())).await.ok()
+        }
+        [EVALUATE, evaluation @ ..] => {
             with_page_reads(|| WriteSet::evaluate(key, record, evaluation, &mut cache.borrow_mut()))
                 .ok()?
                 .ok()
         }
+        _ => None,
     }
 }
 
@@ -88,7 +100,25 @@ impl<S: Default> Attempt<S> {
         host: &impl AttemptHost<AttemptState = S>,
         key: KeyRef<'_>,
     ) -> bool {
-        match host.read_replicas(key.with_projection(Projection::Whole), self.level()).await {
+        let unapplied = self.write_set.borrow().unapplied_bulk_rows(key);
+        if let Some((rows, record)) = unapplied {
+            if let Some(record) = self.offload(host, |space| rows.apply_to(record, space)).await {
+                self.update(host, key, |write_set, _| write_set.set_applied_record(key, record));
+            }
+            return !self.is_interrupted();
+        }
+        let bytes = self.write_set.borrow().get(key).map_or(0, Record::bytes);
+        let outcome = if bytes > host.store().spill_space().inline_bytes_max() {
+            let Some(record) = self.fetch_in_batches(host, key).await else {
+                // The primary has failed or changed, unless the attempt has already been interrupted.
+                self.interrupt(Interruption::KeyChanged);
+                return false;
+            };
+            Outcome::Record(record)
+        } else {
+            host.read_replicas(key.with_projection(Projection::Whole), self.level()).await
+        };
+        match outcome {
             Outcome::Record(record) => {
                 self.add_to_read_set(host, key, record.clone());
                 let write_set = &mut *self.write_set.borrow_mut();
@@ -100,6 +130,28 @@ impl<S: Default> Attempt<S> {
             other => unreachable!("unexpected outcome of a read: {other:?}"),
         }
         !self.is_interrupted()
+    }
+
+    /// Copies the collection `key` from its primary to spill files. If the key changes meanwhile, the copy does not have
+    /// the digest of the summary.
+    async fn fetch_in_batches(&self, host: &impl AttemptHost, key: KeyRef<'_>) -> Option<Record> {
+        let mut loader = RecordLoader::new(Record::ABSENT, host.store().spill_space());
+        let (mut next, started_at) = (Some(DeltaCursor::since(Hlc::ZERO)), host.time().mono);
+        while let Some(cursor) = next.filter(|_| !self.is_interrupted()) {
+            let response =
+                call_primary(host, key, self.level(), &[vec![READ_BATCH], cursor.encode()].concat()).await?;
+            let add_batch = move |_: &_| {
+                let batch = Record::decode(&response).ok();
+                Ok(batch.and_then(|batch| {
+                    let next = cursor.after(batch.elements()?);
+                    loader.add(batch);
+                    Some((loader, next))
+                }))
+            };
+            (loader, next) = self.offload(host, add_batch).await??;
+        }
+        self.record_step(host.time().mono.since(started_at));
+        self.offload(host, |_| Ok(loader.finish())).await
     }
 
     /// Like [`Attempt::rmw`], for a remote key. Fetches the whole record instead if the RPC fails, or if the
@@ -138,7 +190,7 @@ impl<S: Default> Attempt<S> {
         let request = self.update(host, key, |write_set, env| {
             write_set.evaluation_request(key, rmw, env, may_be_cached)
         })??;
-        let response = call_primary(host, key, self.level(), &request).await?;
+        let response = call_primary(host, key, self.level(), &[&[EVALUATE], &request[..]].concat()).await?;
         self.update(host, key, |write_set, _| write_set.apply_evaluation(key, &response))?.ok()
     }
 }

@@ -88,7 +88,7 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
             let db_selected_by = connection.session.borrow().settings.db_selected_by;
             let reply = submit_one(cx, transaction).await;
             let session = &mut *connection.session.borrow_mut();
-            if !matches!(reply, Reply::Array(_)) {
+            if !matches!(reply, Reply::Array(_) | Reply::Deferred { .. }) {
                 // The transaction was discarded, so a `SELECT` in it must have no effect either.
                 (session.settings.db, session.settings.db_selected_by) = (cx.db(), db_selected_by);
             }

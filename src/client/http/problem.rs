@@ -97,7 +97,9 @@ impl From<CommandError> for Problem {
                 Problem::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string())
             }
             CommandError::Rmw(error) => Problem::bad_request(error.to_string()),
-            CommandError::LongReply => Problem::unavailable("a replica sent an unexpected response"),
+            CommandError::LongReply | CommandError::NeedsOffload => {
+                Problem::unavailable("a replica sent an unexpected response")
+            }
             CommandError::InvalidOptions => unreachable!("the HTTP API runs no subcommands"),
         }
     }

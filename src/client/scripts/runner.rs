@@ -100,7 +100,8 @@ pub async fn run_to_completion(
 /// started the script has been deleted.
 async fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool) {
     let elapsed = script.started_at.elapsed();
-    if elapsed >= cx.node().config.load().script_timeout() {
+    let exempt_time = cx.transaction().map_or(Duration::ZERO, |attempt| attempt.exempt_time());
+    if elapsed >= cx.node().config.load().script_timeout() + exempt_time {
         if script.stop_reason.get().is_none() && !must_retry_after_timeout(cx).await {
             _ = script.stop_reason.set(StopReason::TimedOut);
         }

@@ -11,7 +11,8 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::Flags;
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
-use gyre_commands::{CommandError, CommandSpec, QueryReply, Traits, execute};
+use gyre_commands::{CommandError, CommandResult, CommandSpec, QueryReply, Traits, execute, table};
+use gyre_executor::RmwChain;
 use gyre_protocol::{Args, Reply, Resp, Writer};
 use gyre_storage::{KeyRef, Record, UnixMillis, with_cached_pages, with_page_reads};
 
@@ -40,6 +41,14 @@ impl Session {
         // An unknown sequence number belongs to a closed connection that had the same index.
         let Some((pending, _)) = self.pipeline.pending(sequence) else { return };
         receipt.into_iter().for_each(|receipt| self.acknowledgments.add(receipt));
+        let outcome = match (self.pipeline.take_chain(sequence), outcome) {
+            (Some(chain), Outcome::RmwDone(RmwReply::Replies(results)))
+                if results.last() == Some(&Err(CommandError::NeedsOffload)) =>
+            {
+                return self.finish_chain_in_task(sequence, chain, results, tick);
+            }
+            (_, outcome) => outcome,
+        };
         match (outcome, self.pipeline.take_retained(sequence)) {
             (Outcome::Record(record), request) if record.is_paged() => {
                 self.complete_paged_read(sequence, &pending, request, &record, tick);
@@ -130,6 +139,48 @@ impl Session {
             cx.connections().with_session(cx.worker(), index, |session, tick| {
                 session.complete_reply(sequence, &reply, tick);
             });
+        });
+    }
+
+    /// Runs those commands of `chain` one at a time that have not run, according to `results`, because the first of
+    /// them needs a transaction. Then completes the whole chain, which begins at `sequence`.
+    #[cold]
+    fn finish_chain_in_task(
+        &mut self,
+        sequence: u32,
+        chain: Box<RmwChain>,
+        mut results: Vec<CommandResult>,
+        tick: &Tick<'_>,
+    ) {
+        self.pipeline.take_retained(sequence);
+        let (cx, permit) = (CommandContext::new(tick.worker, self, false), Rc::clone(&self.permit));
+        tokio::task::spawn_local(async move {
+            let ((key, levels), (requests, last_rmw)) = (chain.target(), chain.steps());
+            let cx = CommandContext { db: key.db.into(), levels, ..cx };
+            cx.invalidate_key(key, UNKNOWN_VERSION).await;
+            for (result, request) in results.iter_mut().zip(&requests) {
+                if *result == Err(CommandError::NeedsOffload) {
+                    *result = execute(
+                        &cx,
+                        table::resolve(request.args()).expect("the command has started"),
+                        request,
+                    )
+                    .await;
+                }
+            }
+            let last_result = match last_rmw {
+                Some(rmw) => cx.rmw(key.db, key.key, &rmw).await,
+                None => Err(MISSING_REPLY),
+            };
+            cx.connections().with_session(cx.worker(), cx.connection_index, |session, tick| {
+                match (session.complete_rmw(sequence, Ok(RmwReply::Replies(results)), tick), last_result) {
+                    (Some(last), Ok(reply)) => _ = session.complete_rmw(last, Ok(reply), tick),
+                    (next, result) => {
+                        session.fail_chain(next, &result.err().unwrap_or(MISSING_REPLY).into(), tick);
+                    }
+                }
+            });
+            drop(permit);
         });
     }
 

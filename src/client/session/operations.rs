@@ -180,6 +180,9 @@ impl Session {
     pub(super) fn submit_chains(&mut self, tick: &mut Tick<'_>) {
         for OpenChain { chain, first_sequence, .. } in self.open_chains.drain(..) {
             chain.submit(tick.core, tick.shell, tick.now, command_tag(self.index, first_sequence));
+            if chain.is_collection() {
+                self.pipeline.retain_chain(first_sequence, chain);
+            }
         }
     }
 

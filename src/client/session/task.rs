@@ -14,6 +14,7 @@ use smallvec::SmallVec;
 
 use super::Dispatch;
 use crate::client::commands::pubsub::{self, SubscriptionChange};
+use crate::client::long_replies::send_if_deferred;
 use crate::client::pipeline::Access;
 use crate::client::render::ReplyShape;
 use crate::client::state::{CommandContext, OpenRequest, Session};
@@ -88,9 +89,16 @@ impl Session {
         let permit = Rc::clone(&self.permit);
         tokio::task::spawn_local(async move {
             let deliver = async |indexes: &[usize], replies: Vec<Reply>| {
-                cx.complete_all(
-                    indexes.iter().filter_map(|&index| sequences.get(index).copied()).zip(replies),
-                );
+                let mut replies =
+                    indexes.iter().filter_map(|&index| sequences.get(index).copied()).zip(replies).peekable();
+                while replies.peek().is_some() {
+                    cx.complete_all(std::iter::from_fn(|| {
+                        replies.next_if(|(_, reply)| !matches!(reply, Reply::Deferred { .. }))
+                    }));
+                    if let Some((sequence, reply)) = replies.next() {
+                        cx.complete(sequence, &send_if_deferred(&cx, sequence, reply).await);
+                    }
+                }
                 // Backpressure: the transactions that must follow these start only when this closure returns.
                 while indexes.len() < sequences.len()
                     && cx
@@ -162,7 +170,10 @@ impl Session {
         let tracking = self.settings.tracking.as_mut();
         let is_reply_cached =
             tracking.is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
-        let cx = CommandContext::new(tick.worker, self, is_reply_cached);
+        let cx = CommandContext {
+            accepts_deferred_reply: true,
+            ..CommandContext::new(tick.worker, self, is_reply_cached)
+        };
         let cx = if command.collection_command().is_some() { cx.replying_to(self, sequence) } else { cx };
         let (arguments, permit) = (args.to_owned(), Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
@@ -174,7 +185,7 @@ impl Session {
             } else {
                 transaction::run_command(&cx, command, &arguments).await
             };
-            cx.complete(sequence, &reply);
+            cx.complete(sequence, &send_if_deferred(&cx, sequence, reply).await);
             drop(permit);
         });
         Dispatch::Handled

@@ -5,26 +5,35 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_commands::RangeReply;
-use gyre_protocol::Resp;
+use gyre_commands::LongReply;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 /// A cursor that is not used for this long is dropped, because its snapshot keeps obsolete pages from being deleted.
 pub const CURSOR_IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The rest of a reply, and the protocol version of its client.
-pub type ReplyCursor = (RangeReply, Resp);
-
-/// The open cursors by ID, each with its expiry timer. A client connection has at most one.
-#[derive(Default)]
-pub struct ReplyCursors(Arc<Mutex<HashMap<NonZeroU64, (ReplyCursor, AbortHandle)>>>);
+/// The open cursors by ID, each with its expiry timer. Clones share the cursors.
+#[derive(Clone, Default)]
+pub struct ReplyCursors(Arc<Mutex<HashMap<NonZeroU64, (LongReply, AbortHandle)>>>);
 
 impl ReplyCursors {
     /// Stores `cursor`, and returns its ID. IDs are random, so that they are not reused after a restart.
-    pub fn insert(&self, cursor: ReplyCursor) -> NonZeroU64 {
+    pub fn insert(&self, cursor: LongReply) -> NonZeroU64 {
+        self.insert_until(cursor, std::future::ready(()))
+    }
+
+    /// Like [`ReplyCursors::insert`], but the cursor does not count as idle as long as the returned guard exists.
+    pub fn insert_uncommitted(&self, cursor: LongReply) -> (NonZeroU64, UncommittedCursor) {
+        let (sender, dropped) = oneshot::channel();
+        let id = self.insert_until(cursor, dropped);
+        (id, UncommittedCursor { cursors: self.clone(), id: Some(id), _keepalive: sender })
+    }
+
+    fn insert_until(&self, cursor: LongReply, idle_start: impl Future + 'static) -> NonZeroU64 {
         let (id, cursors) = (rand::random(), Arc::clone(&self.0));
         let timer = tokio::task::spawn_local(async move {
+            idle_start.await;
             tokio::time::sleep(CURSOR_IDLE_TIME_MAX).await;
             cursors.lock().remove(&id);
         });
@@ -33,9 +42,23 @@ impl ReplyCursors {
     }
 
     /// Removes and returns the cursor `id`, unless it has expired.
-    pub fn take(&self, id: NonZeroU64) -> Option<ReplyCursor> {
+    pub fn take(&self, id: NonZeroU64) -> Option<LongReply> {
         let (cursor, timer) = self.0.lock().remove(&id)?;
         timer.abort();
         Some(cursor)
+    }
+}
+
+/// Closes a cursor of a transaction's attempt, unless that attempt commits.
+pub struct UncommittedCursor {
+    cursors: ReplyCursors,
+    _keepalive: oneshot::Sender<()>,
+    /// `None` once the attempt has committed.
+    pub id: Option<NonZeroU64>,
+}
+
+impl Drop for UncommittedCursor {
+    fn drop(&mut self) {
+        self.id.and_then(|id| self.cursors.take(id));
     }
 }

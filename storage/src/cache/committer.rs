@@ -17,6 +17,8 @@ use crate::visibility::Visibility;
 /// that replace it, therefore become visible atomically.
 pub(crate) struct Committer<'a> {
     cache: &'a RowCache,
+    /// Whether a row that is known to be the whole record of an uncached key is added to the cache.
+    pub(crate) adds_keys: bool,
     /// The key hash of the latest row, and the lock on its stripe.
     locked: Option<(u64, MutexGuard<'a, Stripe>)>,
 }
@@ -24,7 +26,7 @@ pub(crate) struct Committer<'a> {
 #[expect(clippy::indexing_slicing, reason = "the indexes of a GroupLocation are always in range")]
 impl<'a> Committer<'a> {
     pub(super) fn new(cache: &'a RowCache) -> Committer<'a> {
-        Committer { cache, locked: None }
+        Committer { cache, adds_keys: true, locked: None }
     }
 
     fn lock(&mut self, hash: u64) -> &mut Stripe {
@@ -46,7 +48,7 @@ impl<'a> Committer<'a> {
         scratch: &mut Vec<u8>,
     ) -> Option<ExpiryTransition> {
         let (cache, location) = (self.cache, GroupLocation::of(hash));
-        let group = &cache.groups[location.group];
+        let (group, adds_keys) = (&cache.groups[location.group], self.adds_keys);
         let stripe = self.lock(hash);
         let finished = group.rows_finished.fetch_add(1, Ordering::SeqCst) + 1;
         let is_above_mark = group.raise_mark(row.version);
@@ -54,7 +56,9 @@ impl<'a> Committer<'a> {
         let is_newest = is_above_mark && started == finished && row.cell == Cell::Register;
         let is_complete_record =
             is_newest || lease.is_new_key && lease.started_if_sole_writer == Some(started);
-        let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_complete_record, visibility, scratch);
+        let merge = |stripe: &mut Stripe| {
+            stripe.merge(hash, row, adds_keys && is_complete_record, visibility, scratch)
+        };
         let transition = cache.with_element_accounting(stripe, merge);
         let transition = transition.unwrap_or_else(|| ExpiryTransition {
             before: lease.is_new_key.then_some(EffectiveExpiry::ABSENT),

@@ -41,6 +41,11 @@ impl BucketDigests {
 }
 
 impl BucketDiff {
+    /// Selects all elements.
+    pub fn all() -> BucketDiff {
+        BucketDiff { bucket_count: 1, differing_indexes: vec![0] }
+    }
+
     /// Whether `id` belongs to one of the differing buckets.
     pub(crate) fn covers(&self, id: ElementId) -> bool {
         let bucket = bucket_of(id, self.bucket_count.into());

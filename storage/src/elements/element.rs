@@ -15,7 +15,7 @@ pub struct Element {
     pub version: Version,
     /// The name and the value, in the encoding that rows use: the length of the name as a varint, followed by
     /// the name and the value.
-    pub(super) content: SmallBytes,
+    pub(crate) content: SmallBytes,
 }
 
 impl Element {
@@ -29,7 +29,7 @@ impl Element {
     }
 
     /// Decodes an element from a row; `None` if `content` is malformed.
-    pub(super) fn from_row(id: ElementId, version: Version, content: &[u8]) -> Option<Element> {
+    pub(crate) fn from_row(id: ElementId, version: Version, content: &[u8]) -> Option<Element> {
         split_content(content)?;
         Some(Element { id, version, content: SmallBytes::from(content) })
     }
@@ -43,6 +43,22 @@ impl Element {
     /// member. It is empty for a set member.
     pub fn value(&self) -> &[u8] {
         split_content(&self.content).map_or(&[], |(_, value)| value)
+    }
+
+    /// The memory that the element takes, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Element>() + self.content.heap_bytes()
+    }
+
+    /// Compares two members of a sorted set by score, and then by name.
+    #[inline]
+    pub(super) fn cmp_by_score(&self, other: &Element) -> Ordering {
+        self.encoded_score().cmp(&other.encoded_score()).then_with(|| self.name().cmp(other.name()))
+    }
+
+    /// The score is the last eight bytes of the content, so the name need not be parsed.
+    fn encoded_score(&self) -> u64 {
+        self.content.last_chunk().map_or(0, |score| u64::from_be_bytes(*score))
     }
 
     /// The score of a member of a sorted set.
@@ -135,17 +151,13 @@ impl Item for ScoredMember {
 
 impl Key for ScoredMember {
     fn interpolation_key(&self) -> u64 {
-        // The score is the last eight bytes of the content, so the name need not be parsed.
-        self.0.content.last_chunk().map_or(0, |score| u64::from_be_bytes(*score))
+        self.0.encoded_score()
     }
 }
 
 impl Ord for ScoredMember {
     fn cmp(&self, other: &ScoredMember) -> Ordering {
-        // `interpolation_key` returns the encoded score, and encoded scores sort in the same order as scores.
-        self.interpolation_key()
-            .cmp(&other.interpolation_key())
-            .then_with(|| self.0.name().cmp(other.0.name()))
+        self.0.cmp_by_score(&other.0)
     }
 }
 

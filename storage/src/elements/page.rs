@@ -80,6 +80,11 @@ pub(crate) trait PageSource: Debug + Send + Sync {
 
     /// The maximum number of entries in a node.
     fn entries_max(&self) -> usize;
+
+    /// The sink for further pages, if the source is a temporary file.
+    fn spill_sink(&self) -> Option<Box<dyn PageSink + '_>> {
+        None
+    }
 }
 
 /// Stores the pages of one collection.
@@ -99,6 +104,8 @@ enum Access {
 
 thread_local! {
     static ACCESS: Cell<Access> = const { Cell::new(Access::Unguarded) };
+    /// What remains of the limit of [`with_scan_limit`].
+    static SCAN_BUDGET: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// The payload of the unwinding.
@@ -135,18 +142,48 @@ fn guard<R>(access: Access, work: impl FnOnce() -> R) -> Result<R, PageFault> {
     result.map_err(|payload| *payload.downcast().unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
+/// The payload with which a scan unwinds to [`with_scan_limit`].
+struct ScanLimitExceeded;
+
+/// A leaf of a paged collection counts as this many resident leaves toward a scan limit.
+const STORED_LEAF_COST: usize = 8;
+
+/// Runs `work`, but abandons it and returns `None` if its [scans](super::ElementScan) visit more than `leaves_max`
+/// leaves, each of up to 63 elements. This bounds the time that a command spends on an event loop.
+pub fn with_scan_limit<R>(leaves_max: usize, work: impl FnOnce() -> R) -> Option<R> {
+    let outer_budget = SCAN_BUDGET.replace(Some(leaves_max));
+    let result = catch_unwind(AssertUnwindSafe(work));
+    SCAN_BUDGET.set(outer_budget);
+    result
+        .map_err(|payload| {
+            payload.downcast::<ScanLimitExceeded>().unwrap_or_else(|other| resume_unwind(other))
+        })
+        .ok()
+}
+
+/// Counts a leaf that a scan is about to visit. Unwinds if that exceeds the limit of [`with_scan_limit`].
+pub(super) fn count_scanned_leaf(is_paged: bool) {
+    if let Some(budget) = SCAN_BUDGET.get() {
+        let remaining = budget.checked_sub(if is_paged { STORED_LEAF_COST } else { 1 });
+        SCAN_BUDGET.set(remaining.or_else(|| resume_unwind(Box::new(ScanLimitExceeded))));
+    }
+}
+
+/// Runs `access`, which reads a page or uses a spill file, or unwinds as the [module documentation](self) describes.
+pub(super) fn access_disk<R>(access: impl FnOnce() -> Result<R, StorageError>) -> R {
+    let result = match ACCESS.get() {
+        Access::CacheOnly => Err(PageFault::NotCached),
+        Access::Disk => access().map_err(PageFault::Unreadable),
+        Access::Unguarded => Ok(access().expect("pages are accessed within `with_page_reads`")),
+    };
+    result.unwrap_or_else(|fault| resume_unwind(Box::new(fault)))
+}
+
 /// Returns the page `id`, or unwinds as the [module documentation](self) describes.
 pub(super) fn load(
     source: &dyn PageSource,
     id: PageId,
     decode: &dyn Fn(&[u8]) -> Result<Page, Malformed>,
 ) -> Page {
-    let read = || match ACCESS.get() {
-        Access::CacheOnly => Err(PageFault::NotCached),
-        Access::Disk => source.read(id, decode).map_err(PageFault::Unreadable),
-        Access::Unguarded => {
-            Ok(source.read(id, decode).expect("pages are accessed within `with_page_reads`"))
-        }
-    };
-    source.cached(id).map_or_else(read, Ok).unwrap_or_else(|fault| resume_unwind(Box::new(fault)))
+    source.cached(id).unwrap_or_else(|| access_disk(|| source.read(id, decode)))
 }

@@ -42,7 +42,7 @@ impl Elements {
         ]
     }
 
-    fn trees_mut(&mut self) -> impl Iterator<Item = &mut dyn PagedTree> {
+    pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut dyn PagedTree> {
         let (by_score, pending) = (self.by_score.get_mut(), self.pending.get_mut());
         let trees: [Option<&mut dyn PagedTree>; 4] = [
             Some(&mut self.live),
@@ -65,6 +65,12 @@ impl Elements {
     /// An estimate of the memory that the trees take outside the page cache, once they are attached.
     pub(crate) fn resident_bytes(&self) -> usize {
         self.trees().into_iter().flatten().map(PagedTree::resident_bytes).sum()
+    }
+
+    /// How many elements an event loop removes in one step. A removal from a paged collection may copy a page.
+    pub fn inline_removals_max(&self) -> usize {
+        const RESIDENT_REMOVALS_MAX: usize = 16 << 10;
+        self.live.source().map_or(RESIDENT_REMOVALS_MAX, |source| source.entries_max().pow(2) / 2)
     }
 
     /// The number of live elements and tombstones.

@@ -89,6 +89,11 @@ impl Patch {
         self.0.is_empty()
     }
 
+    /// The length of the encoded form.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
     /// The element IDs that the patch affects.
     pub fn ids(&self) -> BTreeSet<ElementId> {
         Patch::decode(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.id).collect()

@@ -5,9 +5,11 @@ use std::ops::Range;
 
 use super::element::ScoredMember;
 use super::sequence::Cursor;
+use super::spool::Spool;
 use super::{Element, ElementId, ElementKind, Elements};
+use crate::spill::SpillSpace;
 
-/// An iterator over a range of the live elements of a snapshot. It keeps at most one page in memory. If the
+/// An iterator over a range of the live elements of a snapshot, or over computed elements. It keeps at most one page in memory. If the
 /// collection is paged, it must be advanced within [`with_page_reads`](super::with_page_reads) or
 /// [`with_cached_pages`](super::with_cached_pages).
 #[derive(Clone, Debug)]
@@ -20,12 +22,19 @@ pub struct ElementScan {
 enum Order {
     Id(Cursor<Element>),
     Score(Cursor<ScoredMember>),
+    Spooled(Spool),
 }
 
 impl ElementScan {
+    /// Stores `elements`, in a spill file if necessary. The resulting scan cannot be reversed.
+    pub fn spool(space: &SpillSpace, elements: impl IntoIterator<Item = Element>) -> ElementScan {
+        ElementScan { order: Order::Spooled(Spool::new(space, elements.into_iter())), is_reversed: false }
+    }
+
     /// Makes the scan run from the last element to the first if `is_reversed` is set.
     #[must_use]
     pub fn reversed_if(self, is_reversed: bool) -> ElementScan {
+        debug_assert!(!matches!(self.order, Order::Spooled(_)));
         ElementScan { is_reversed, ..self }
     }
 }
@@ -36,6 +45,7 @@ impl Iterator for ElementScan {
     #[inline]
     fn next(&mut self) -> Option<Element> {
         match (&mut self.order, self.is_reversed) {
+            (Order::Spooled(spool), _) => spool.next(),
             (Order::Id(cursor), false) => cursor.next(),
             (Order::Id(cursor), true) => cursor.next_back(),
             (Order::Score(cursor), false) => cursor.next().map(|member| member.0),
@@ -45,6 +55,7 @@ impl Iterator for ElementScan {
 
     fn size_hint(&self) -> (usize, Option<usize>) {
         match &self.order {
+            Order::Spooled(spool) => spool.size_hint(),
             Order::Id(cursor) => cursor.size_hint(),
             Order::Score(cursor) => cursor.size_hint(),
         }
@@ -59,6 +70,13 @@ impl Elements {
         let [start, end] =
             [ranks.start, ranks.end].map(|rank| self.start_rank(kind) + rank.min(self.len(kind)));
         ElementScan { order: Order::Id(self.live.scan(start..end)), is_reversed: false }
+    }
+
+    /// All elements of a collection of type `kind`, in ID order. For a stream, these are its metadata and its entries.
+    pub fn scan_collection(&self, kind: ElementKind) -> ElementScan {
+        let last_kind = if kind == ElementKind::Stream { ElementKind::StreamEntry } else { kind };
+        let ranks = self.start_rank(kind)..self.start_rank(last_kind) + self.len(last_kind);
+        ElementScan { order: Order::Id(self.live.scan(ranks)), is_reversed: false }
     }
 
     /// Like [`Elements::scan`], for the members of a sorted set in the order of score and name.

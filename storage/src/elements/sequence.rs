@@ -230,6 +230,9 @@ pub(crate) trait PagedTree {
     /// An estimate of the memory that the resident nodes take; 0 unless the tree has a page source.
     fn resident_bytes(&self) -> usize;
 
+    /// The tree's page source, if it has one.
+    fn source(&self) -> Option<&Arc<dyn PageSource>>;
+
     /// Makes `source` the tree's page source, if it has none. Releases the pinned pages.
     fn attach(&mut self, source: &Arc<dyn PageSource>);
 
@@ -254,6 +257,10 @@ impl<T: Item> PagedTree for Sequence<T> {
 
     fn resident_bytes(&self) -> usize {
         self.paging.as_ref().map_or(0, |paging| paging.resident_bytes)
+    }
+
+    fn source(&self) -> Option<&Arc<dyn PageSource>> {
+        self.paging.as_ref().map(|paging| &paging.source)
     }
 
     fn attach(&mut self, source: &Arc<dyn PageSource>) {

@@ -11,7 +11,7 @@ const INLINE_BYTES_MAX: usize = 38;
 /// Bytes that are cheap to clone. Short content is stored inline, so cloning it does not touch the heap. Long
 /// content is reference-counted.
 #[derive(Clone, Debug)]
-pub(super) enum SmallBytes {
+pub(crate) enum SmallBytes {
     Short { len: u8, bytes: [u8; INLINE_BYTES_MAX] },
     Long(Arc<[u8]>),
 }

@@ -20,7 +20,7 @@
 use std::collections::BTreeMap;
 
 use super::element::split_content;
-use super::watermarks::TrimWatermark;
+use super::watermarks::{TRIMMED_TOMBSTONES_MAX, TrimWatermark};
 use super::{ElementId, ElementKind, Elements};
 use crate::version::{Hlc, Version};
 
@@ -32,7 +32,7 @@ pub const SHARED_RANK: u8 = 15;
 pub const RANK_SHIFT: u32 = 32;
 
 /// A *trim* (the writing of a new watermark) is considered only once there are at least this many tombstones.
-const TOMBSTONES_MIN: u64 = 64;
+const TOMBSTONES_MIN: usize = 64;
 /// Minimum number of tombstones that a trim must remove for each live element that it retains.
 const TOMBSTONES_PER_RETAINED: usize = 4;
 
@@ -215,11 +215,13 @@ impl Elements {
         let previous = self.watermarks.get(&watermark_id);
         let tombstone_index = |raw| self.tombstones.rank(&ElementId { kind, raw });
         let (first, end) = (tombstone_index(0), tombstone_index(u128::MAX));
-        if ((end - first) as u64)
-            < previous.map_or(0, TrimWatermark::rows_to_rescan).saturating_mul(2).max(TOMBSTONES_MIN)
-        {
+        let rows_to_rescan =
+            usize::try_from(previous.map_or(0, TrimWatermark::rows_to_rescan)).unwrap_or(usize::MAX);
+        let tombstones_min = rows_to_rescan.saturating_mul(2).max(TOMBSTONES_MIN);
+        if end - first < tombstones_min {
             return None;
         }
+        let end = end.min(first + tombstones_min + TRIMMED_TOMBSTONES_MAX);
         let has_own_rank = |id: &ElementId| id.primary_rank() == Some(rank);
         let deleted = self.tombstones.scan(first..end).map(|(id, _)| id);
         let deleted: Vec<ElementId> = deleted.filter(has_own_rank).collect();
@@ -249,7 +251,7 @@ impl Elements {
         let trimmed_count = deleted.partition_point(|id| id.raw <= up_to);
         let live_count_below = self.rank_of(ElementId { kind, raw: up_to });
         let observed_writes = if kind == ElementKind::StreamEntry {
-            self.observed_writes(previous)
+            self.observed_writes(previous, end)
         } else {
             ObservedWrites::new()
         };
@@ -263,8 +265,9 @@ impl Elements {
     }
 
     /// Computes the version vector for a new watermark: it includes the writes whose versions appear in the
-    /// stream's current rows, and the writes that the author of the `previous` watermark had seen.
-    fn observed_writes(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
+    /// stream's current rows, and the writes that the author of the `previous` watermark had seen. Only the
+    /// first `tombstone_count` tombstones are examined.
+    fn observed_writes(&self, previous: Option<&TrimWatermark>, tombstone_count: usize) -> ObservedWrites {
         // A stream's metadata begins with one element for each rank. A primary rewrites the element for its
         // own rank whenever it executes `XADD`. The element's version is therefore that of the latest `XADD`
         // by a primary of that rank.
@@ -274,7 +277,7 @@ impl Elements {
         let by_node = |version: Version| (WriteOrigin::Node(version.node), version.hlc);
         let writes = rank_elements
             .flat_map(|(rank, version)| [(WriteOrigin::Rank(rank), version.hlc), by_node(version)])
-            .chain(self.tombstones.scan(0..usize::MAX).map(|(_, version)| by_node(version)))
+            .chain(self.tombstones.scan(0..tombstone_count).map(|(_, version)| by_node(version)))
             .chain(
                 previous
                     .into_iter()

@@ -1,6 +1,6 @@
 //! The totals that a [summary](crate::Record::encode_summary) has in place of a collection's elements.
 
-use super::Elements;
+use super::{ElementKind, Elements};
 use crate::varint;
 use crate::version::{Hlc, Version};
 
@@ -8,6 +8,27 @@ impl Elements {
     /// Whether some live elements are counted but not stored.
     pub(crate) fn is_summary(&self) -> bool {
         self.live.len() < self.live_counts.iter().sum()
+    }
+
+    /// A summary of the collection after a write that changes its counts by `count_changes`. Its digest differs from
+    /// the present one, but is otherwise arbitrary.
+    pub(crate) fn summary_after(
+        &self,
+        count_changes: [isize; ElementKind::COUNT],
+        added_bytes: usize,
+    ) -> Elements {
+        let mut live_counts = self.live_counts;
+        for (count, change) in live_counts.iter_mut().zip(count_changes) {
+            *count = count.checked_add_signed(change).expect("only live elements are removed");
+        }
+        Elements {
+            live_counts,
+            hash_sum: self.hash_sum.wrapping_add(self.newest_version.hlc.0),
+            newest_version: self.newest_version,
+            bytes: self.bytes + added_bytes,
+            omitted_kinds: 0,
+            ..self.projection(std::iter::empty())
+        }
     }
 
     pub(crate) fn put_totals(&self, out: &mut Vec<u8>) {

@@ -24,6 +24,9 @@ use crate::wire::{Malformed, Reader};
 /// elements pushed on the left have a smaller one.
 pub const LIST_MIDDLE: u64 = 1 << 63;
 
+/// One write advances a watermark over about this many tombstones at most, because each replica drops them in one step.
+pub(super) const TRIMMED_TOMBSTONES_MAX: usize = 16 << 10;
+
 /// The row of a trim watermark.
 #[derive(Clone, Debug)]
 pub(super) struct TrimWatermark {
@@ -190,7 +193,8 @@ impl Elements {
     /// Computes a watermark that deletes the element `popped_id`. `list_side` describes the side of the list
     /// that the element was on. Returns the ID of the watermark's row, and the position up to which the
     /// watermark trims the list. Returns `None` if the watermark would also cover the position of a live
-    /// element, in which case the deletion needs a tombstone.
+    /// element, in which case the deletion needs a tombstone. It also needs one if the watermark stops short of
+    /// the element, because very many tombstones lie in between.
     pub fn list_watermark_after_pop(
         &self,
         popped_id: ElementId,
@@ -204,7 +208,24 @@ impl Elements {
             .chain(existing_up_to)
             .fold(popped_id.halves().0, outer_position);
         let is_covered = |innermost_live: u64| outer_position(innermost_live, up_to) == up_to;
-        (!list_side.innermost_live.is_some_and(is_covered)).then_some((id, up_to))
+        (!list_side.innermost_live.is_some_and(is_covered))
+            .then(|| (id, self.limit_advance(existing_up_to, up_to)))
+    }
+
+    /// How far a list watermark may advance from the position `from` toward `to`. See [`TRIMMED_TOMBSTONES_MAX`].
+    fn limit_advance(&self, from: Option<u64>, to: u64) -> u64 {
+        if self.tombstones.len() <= TRIMMED_TOMBSTONES_MAX {
+            return to;
+        }
+        let start = ElementId { kind: ElementKind::List, raw: u128::from(from.unwrap_or(LIST_MIDDLE)) << 64 };
+        let distance = TRIMMED_TOMBSTONES_MAX.cast_signed() * if to >= LIST_MIDDLE { 1 } else { -1 };
+        let last = self
+            .tombstones
+            .rank(&start)
+            .checked_add_signed(distance)
+            .and_then(|rank| self.tombstones.nth(rank));
+        last.filter(|(id, _)| id.kind == ElementKind::List)
+            .map_or(to, |(id, _)| inner_position(id.halves().0, to))
     }
 
     /// The outermost position on one side of the list that is known to have been used: by a live element, a

@@ -6,7 +6,7 @@ mod flush_watchdog;
 mod iterator_pool;
 mod manifest;
 mod memtable;
-mod read_mode;
+mod read_write_mix;
 mod salvage;
 mod saved_state;
 mod swap;
@@ -72,7 +72,7 @@ pub(crate) struct RocksEngine {
     has_unsynced_writes: AtomicBool,
     dir: PathBuf,
     tuning: tuning::Tuning,
-    read_write_mix: read_mode::ReadWriteMix,
+    read_write_mix: read_write_mix::ReadWriteMix,
     corruption_stats: Mutex<CorruptionStats>,
     /// Held during long operations (manual compaction, checkpoint, salvage) to prevent the database from
     /// being reopened. Compactions and checkpoints share it. This lock does not block reads.
@@ -130,7 +130,7 @@ impl RocksEngine {
             has_unsynced_writes: AtomicBool::default(),
             dir,
             tuning,
-            read_write_mix: read_mode::ReadWriteMix::default(),
+            read_write_mix: read_write_mix::ReadWriteMix::default(),
             corruption_stats: Mutex::default(),
             maintenance_lock: RwLock::default(),
             unsynced_write_options: WriteOptions::default(),
@@ -305,8 +305,12 @@ impl Engine for RocksEngine {
         self.limit_memtables(&*self.database()?, tuning::PENDING_FLUSHES_MAX - 1)
     }
 
-    fn throttle_page_writes(&self) {
-        backlog::throttle(|| self.database().is_ok_and(|db| backlog::is_backlogged(&db, Family::Pages)));
+    fn dir(&self) -> Option<&Path> {
+        Some(&self.dir)
+    }
+
+    fn throttle_writes(&self, family: Family) {
+        backlog::throttle(|| self.database().is_ok_and(|db| backlog::is_backlogged(&db, family)));
     }
 
     fn compact_family(&self, column_family: Family) -> Result<(), StorageError> {
@@ -395,7 +399,7 @@ impl Engine for RocksEngine {
             && let Some(do_reads_dominate) = self.read_write_mix.take_change()
         {
             // The option takes effect even if RocksDB fails to persist it, and Gyre never reads persisted options.
-            let _ = tuning::Tuning::apply_read_mode(&db, do_reads_dominate);
+            let _ = tuning::Tuning::apply_read_write_mix(&db, do_reads_dominate);
         }
     }
 

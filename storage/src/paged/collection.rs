@@ -21,6 +21,7 @@ use crate::flush_version::FlushVersions;
 use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
 use crate::record::{EffectiveExpiry, Record, SnapshotId};
+use crate::spill::SpillSpace;
 use crate::version::Hlc;
 
 /// A checkpoint is due once the log has this many rows, and at least one row for every [`BYTES_PER_LOGGED_ROW`]
@@ -29,9 +30,6 @@ use crate::version::Hlc;
 const LOGGED_ROWS_MIN: usize = 4_096;
 const BYTES_PER_LOGGED_ROW: usize = 512;
 
-/// A build sorts at most this many bytes of rows at a time.
-const SORTED_BYTES_MAX: usize = 32 << 20;
-
 /// The number of tombstones that one step of a purge examines.
 const PURGE_STEP_TOMBSTONES: usize = 4_096;
 
@@ -39,6 +37,7 @@ const PURGE_STEP_TOMBSTONES: usize = 4_096;
 pub(super) struct Shared {
     pub(super) pages: Arc<PageStore>,
     pub(super) flush_versions: FlushVersions,
+    pub(super) spill_space: SpillSpace,
     /// The memory that all working copies take, and its limit.
     pub(super) resident_bytes: AtomicUsize,
     pub(super) resident_bytes_max: usize,
@@ -311,9 +310,8 @@ impl PagedCollection {
             is_past_barrier
         };
         let mut is_past_barrier = receive(copy);
-        if let Some(Disk { engine, write }) = disk.filter(|_| copy.needs_disk_read()) {
-            let build_bytes = (self.shared.resident_bytes_max / 3).min(SORTED_BYTES_MAX);
-            copy.read((engine, write), (self.id, self.key()), flush_version, build_bytes)?;
+        if let Some(Disk { engine, .. }) = disk.filter(|_| copy.needs_disk_read()) {
+            copy.read(engine, &self.shared.spill_space, (self.id, self.key()), flush_version)?;
             copy.barrier = self.inbox.lock().next_sequence();
             is_past_barrier = receive(copy);
         }
@@ -325,6 +323,9 @@ impl PagedCollection {
                     copy.elements.row_count(),
                     self.shared.resident_bytes_max,
                 );
+                if disk.is_some() {
+                    copy.rebuild_if_faster(applied, self.shared.resident_bytes_max);
+                }
             }
         }
         let (is_current, bytes) = (is_past_barrier && copy.is_current(), copy.bytes());

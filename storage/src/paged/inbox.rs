@@ -58,6 +58,8 @@ pub(super) struct Inbox {
     buffered_bytes: usize,
     /// The first finished commit that is not in `buffered`.
     first_unbuffered: Option<Sequence>,
+    /// The number of element rows in the finished commits that are not in `buffered`.
+    unbuffered_rows: usize,
     /// Whether there is a working copy.
     is_buffering: bool,
     /// The number of element rows that have been logged since the last checkpoint began.
@@ -71,6 +73,8 @@ pub(super) struct Delivery {
     pub(super) commits: Vec<Commit>,
     /// If set, the log must be read from here on, and the rows other than elements must be read again.
     pub(super) first_unbuffered: Option<Sequence>,
+    /// The number of element rows that are not in `commits`, and must be read from the log.
+    pub(super) unbuffered_rows: usize,
 }
 
 impl Inbox {
@@ -81,6 +85,7 @@ impl Inbox {
             buffered: Vec::new(),
             buffered_bytes: 0,
             first_unbuffered: None,
+            unbuffered_rows: 0,
             is_buffering: false,
             logged_rows: 0,
             needs_review: false,
@@ -115,6 +120,7 @@ impl Inbox {
             self.buffered_bytes += commit.bytes();
             self.buffered.push(commit);
         } else {
+            self.unbuffered_rows += commit.element_count;
             self.require_read_from(commit.sequence);
         }
     }
@@ -126,7 +132,7 @@ impl Inbox {
 
     /// Records whether there is a working copy. A new copy reads the whole log, so it needs no earlier commit.
     pub(super) fn set_buffering(&mut self, is_buffering: bool) {
-        self.take();
+        self.unbuffered_rows = self.take().unbuffered_rows;
         self.is_buffering = is_buffering;
     }
 
@@ -135,6 +141,7 @@ impl Inbox {
         Delivery {
             commits: std::mem::take(&mut self.buffered),
             first_unbuffered: self.first_unbuffered.take(),
+            unbuffered_rows: std::mem::take(&mut self.unbuffered_rows),
         }
     }
 

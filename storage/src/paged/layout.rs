@@ -5,7 +5,6 @@
 //! garbage     1 | id | first page number  top pages of the previous checkpoint | top pages of the new one
 //! checkpoint  2 | id | 0                  see `Checkpoint`
 //! log         2 | id | 1 | sequence u128  the element rows of one commit
-//! spill       2 | id | 2 | sort key       element rows, while the score index is being built
 //! page        2 | id | 3 | page number
 //! ```
 
@@ -49,10 +48,6 @@ pub(super) fn log_key(id: u64, sequence: Sequence) -> Vec<u8> {
 
 pub(super) fn sequence_of(log_key: &[u8]) -> Result<Sequence, StorageError> {
     log_key.last_chunk().map(|bytes| Sequence::from_be_bytes(*bytes)).ok_or_else(|| corrupt(Malformed))
-}
-
-pub(super) fn spill_key(id: u64, sort_key: &[u8]) -> Vec<u8> {
-    key(COLLECTION_TAG, id, &[&[2], sort_key])
 }
 
 pub(super) fn page_key(id: u64, page_number: u64) -> Vec<u8> {

@@ -5,22 +5,23 @@ use std::sync::Arc;
 
 use super::demand::Applied;
 use super::inbox::Delivery;
-use super::layout::{Sequence, corrupt, log_key, sequence_of, spill_key};
-use super::sort::{RowBuffer, delete_spilled, read_spilled};
+use super::layout::{Sequence, corrupt, log_key, sequence_of};
 use crate::elements::{
-    ElementId, Elements, PageSource, read_element_row, with_cached_pages, with_page_reads,
+    Element, ElementId, ElementKind, Elements, PageSource, Sorter, put_element_row, read_element_row,
+    with_cached_pages, with_page_reads,
 };
-use crate::engine::{Advance, Engine, WriteBatch};
+use crate::engine::{Advance, Engine};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::key::KeyRef;
 use crate::read::IncludeStrings;
 use crate::read::large::{ElementAction, LargeKeyReader};
 use crate::record::Record;
+use crate::spill::SpillSpace;
 use crate::version::Version;
 use crate::wire::{Malformed, Reader};
 
-/// The amount of the log that is read at a time.
+/// The amount of the log, or of the rows, that is read at a time.
 const LOG_READ_BYTES: usize = 256 << 10;
 
 /// The number of unapplied commits beyond which further ones are read from the log later.
@@ -30,15 +31,20 @@ const PENDING_COMMITS_MAX: usize = 16;
 const STEP_ROWS_MAX: usize = 1_024;
 const STEP_BYTES_MAX: usize = 1 << 20;
 
+/// Rows are *scattered* if each one makes at least this many bytes of nodes resident, besides its own.
+const SCATTERED_BYTES_MIN: usize = 1 << 10;
+/// Applying one scattered row to trees that do not fit in memory takes longer than building trees of this many rows.
+const BUILT_ROWS_PER_SCATTERED_ROW: usize = 8;
+
 /// What a build of the trees reads next.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// The rows arrive in the order of their IDs. Inserting the members of a sorted set into the score index in that order
+/// would rewrite one page for each, so they are sorted by score and inserted last.
 enum BuildPosition {
+    Start,
     /// The key's rows, from this element on.
-    Rows(ElementId),
-    /// The [spilled](super::sort) members, from the block with this key on.
-    Spilled(Vec<u8>),
-    /// Nothing: the spilled members only have to be deleted.
-    End,
+    Rows(ElementId, Sorter),
+    SortedMembers(Box<dyn Iterator<Item = Element> + Send>),
 }
 
 /// Where pending rows come from, which determines how they are applied.
@@ -47,9 +53,9 @@ enum Origin {
     Log(Sequence),
     /// The key's rows, which were few enough to be read at once.
     AllRows,
-    /// A part of the key's rows. The members of a sorted set have also been spilled.
+    /// A part of the key's rows. The members of a sorted set are also being sorted.
     SomeRows,
-    Spilled,
+    SortedMembers,
 }
 
 /// Encoded element rows that have not all been applied.
@@ -60,7 +66,6 @@ struct PendingRows {
     applied_bytes: usize,
 }
 
-#[derive(Debug)]
 pub(super) struct WorkingCopy {
     /// The rows other than elements.
     head: Record,
@@ -73,6 +78,8 @@ pub(super) struct WorkingCopy {
     build: Option<BuildPosition>,
     /// The first entry of the log that has yet to be read.
     unread_log: Option<Sequence>,
+    /// An estimate of the number of logged rows that have yet to be applied.
+    backlog_rows: usize,
     pending: VecDeque<PendingRows>,
     /// Commits below this number may have been seen in part on disk. The copy is not readable until all of them
     /// have been delivered.
@@ -86,7 +93,7 @@ pub(super) struct WorkingCopy {
 impl WorkingCopy {
     /// A copy that continues from a complete checkpoint, or that is built from the rows if there is none.
     pub(super) fn new(checkpoint: Option<(Elements, Sequence)>) -> WorkingCopy {
-        let build = checkpoint.is_none().then_some(BuildPosition::Rows(ElementId::FIRST));
+        let build = checkpoint.is_none().then_some(BuildPosition::Start);
         let (elements, unread_log) = checkpoint.unzip();
         WorkingCopy {
             head: Record::ABSENT,
@@ -95,6 +102,7 @@ impl WorkingCopy {
             elements: elements.unwrap_or_default(),
             build,
             unread_log,
+            backlog_rows: 0,
             pending: VecDeque::new(),
             barrier: 0,
             is_modified: false,
@@ -144,6 +152,7 @@ impl WorkingCopy {
 
     /// Takes over the finished commits. Rows up to `flush_version` count as deleted.
     pub(super) fn receive(&mut self, delivery: Delivery, flush_version: Version) {
+        self.backlog_rows += delivery.unbuffered_rows;
         if let Some(first) = delivery.first_unbuffered {
             self.require_log_from(first);
             self.is_head_stale = true;
@@ -153,6 +162,7 @@ impl WorkingCopy {
         for commit in delivery.commits {
             self.lacks_long_string &= commit.head.base() <= self.head.base();
             self.head = self.head.merge(&commit.head);
+            self.backlog_rows += commit.element_count;
             if is_behind {
                 self.require_log_from(commit.sequence);
             } else if !commit.elements.is_empty() {
@@ -177,64 +187,120 @@ impl WorkingCopy {
             || self.is_building() && row_count > 0 && !self.elements.is_newer_than(base)
         {
             // Filtering the trees would load all of them into memory. This is rare, because it takes a deletion that
-            // arrives after a newer write. All finished commits are in the rows, so none needs to be replayed.
-            (self.elements, self.build) = (Elements::default(), Some(BuildPosition::Rows(ElementId::FIRST)));
-            self.unread_log = None;
-            self.pending.clear();
+            // arrives after a newer write.
+            self.begin_rebuild();
         }
         self.elements.raise_base(base);
         self.is_modified |= self.elements.row_count() != row_count;
     }
 
-    /// Reads the next part of the rows or of the log of the collection `id`. A part of the rows has about
-    /// `build_bytes` bytes.
+    /// Starts over from the rows. All finished commits are in the rows, so none needs to be replayed.
+    fn begin_rebuild(&mut self) {
+        (self.elements, self.build) = (Elements::default(), Some(BuildPosition::Start));
+        (self.unread_log, self.backlog_rows, self.is_modified) = (None, 0, true);
+        self.pending.clear();
+    }
+
+    /// Rebuilds the trees if that is faster than applying the rest of the log, as after the removal of most members
+    /// of a sorted set. `last_step` shows what a logged row costs.
+    pub(super) fn rebuild_if_faster(&mut self, last_step: Applied, resident_bytes_max: usize) {
+        let rows_min = self.elements.row_count() / BUILT_ROWS_PER_SCATTERED_ROW;
+        if self.backlog_rows > rows_min.max(2 * self.elements.inline_removals_max())
+            && self.elements.bytes() > resident_bytes_max
+            && last_step.node_bytes > 2 * last_step.row_bytes + last_step.rows * SCATTERED_BYTES_MIN
+        {
+            self.begin_rebuild();
+            // Reading the register again restores the base of the elements.
+            self.is_head_stale = true;
+        }
+    }
+
+    /// Reads the next part of the rows or of the log of the collection `id`.  After an error, the copy must be
+    /// discarded.
     pub(super) fn read(
         &mut self,
-        (engine, write): (&dyn Engine, WriteBatch<'_>),
+        engine: &dyn Engine,
+        space: &SpillSpace,
         (id, key): (u64, KeyRef<'_>),
         flush_version: Version,
-        build_bytes: usize,
     ) -> Result<(), StorageError> {
-        match (self.build.clone(), self.unread_log) {
-            _ if !self.pending.is_empty() => {}
-            (Some(BuildPosition::Rows(first_id)), _) => {
-                if first_id == ElementId::FIRST {
-                    // An earlier build may have been abandoned.
-                    delete_spilled(engine, write, id)?;
+        if self.pending.is_empty() {
+            let open = || LargeKeyReader::open(engine, key, flush_version);
+            match (self.build.take(), self.unread_log) {
+                (Some(BuildPosition::Start), _) => {
+                    self.read_rows(&open()?, ElementId::FIRST, Sorter::by_score(space), space)?;
                 }
-                let reader = LargeKeyReader::open(engine, key, flush_version)?;
-                let (mut rows, next_id) = read_rows(&reader, first_id, build_bytes)?;
-                let is_whole = first_id == ElementId::FIRST && next_id.is_none();
-                if !is_whole {
-                    rows.spill(write, id, first_id)?;
+                (Some(BuildPosition::Rows(first_id, sorter)), _) => {
+                    self.read_rows(&open()?, first_id, sorter, space)?;
                 }
-                self.push_pending(
-                    if is_whole { Origin::AllRows } else { Origin::SomeRows },
-                    rows.into_rows(),
-                );
-                self.build = Some(
-                    next_id.map_or_else(|| BuildPosition::Spilled(spill_key(id, &[])), BuildPosition::Rows),
-                );
+                (Some(BuildPosition::SortedMembers(members)), _) => self.read_sorted_members(members)?,
+                (None, Some(first)) => self.unread_log = self.read_log(engine, id, first)?,
+                (None, None) => {}
             }
-            (Some(BuildPosition::Spilled(start)), _) => {
-                let mut rows = Vec::new();
-                let next = read_spilled(engine, (id, &start), LOG_READ_BYTES, &mut rows)?;
-                self.push_pending(Origin::Spilled, rows);
-                self.build = Some(next.map_or(BuildPosition::End, BuildPosition::Spilled));
-            }
-            (Some(BuildPosition::End), _) => {
-                self.elements.is_score_index_complete().then_some(()).ok_or_else(|| corrupt(Malformed))?;
-                delete_spilled(engine, write, id)?;
-                self.build = None;
-            }
-            (None, Some(first)) => self.unread_log = self.read_log(engine, id, first)?,
-            (None, None) => {}
         }
         // Read the register last, so that a deletion is known before the elements that were written after it.
         let head = LargeKeyReader::open(engine, key, Version::ZERO)?.read_head(IncludeStrings::Short)?;
         (self.lacks_long_string, self.is_head_stale) = (head.is_long_string_omitted(), false);
         self.head = head.into_record().with_collection(None);
         self.raise_base(flush_version);
+        Ok(())
+    }
+
+    /// Reads the rows from `first_id` on that fit in a buffer, and passes the members of a sorted set to `sorter`.
+    fn read_rows(
+        &mut self,
+        reader: &LargeKeyReader<'_>,
+        first_id: ElementId,
+        mut sorter: Sorter,
+        space: &SpillSpace,
+    ) -> Result<(), StorageError> {
+        let (mut rows, mut next_id) = (Vec::new(), None);
+        let rest = reader.scan(IncludeStrings::None, first_id, |id, version, content| {
+            if rows.len() > space.buffer_bytes().min(LOG_READ_BYTES) {
+                next_id = Some(id);
+                return ElementAction::Stop;
+            }
+            put_element_row(&mut rows, id, version, content);
+            ElementAction::Skip
+        })?;
+        for (id, version, content) in rest.into_record().elements().into_iter().flat_map(Elements::rows) {
+            put_element_row(&mut rows, id, version, content);
+        }
+        let is_whole = first_id == ElementId::FIRST && next_id.is_none();
+        let unindexed_rows =
+            Reader::new(if is_whole { &[] } else { &rows }).until_end(read_element_row).map_err(corrupt)?;
+        let members = unindexed_rows.into_iter().filter(|(id, ..)| id.kind == ElementKind::SortedSet);
+        self.build = Some(with_page_reads(|| {
+            members
+                .filter_map(|(id, version, content)| Element::from_row(id, version, content?))
+                .for_each(|member| sorter.push(member));
+            match next_id {
+                Some(next_id) => BuildPosition::Rows(next_id, sorter),
+                None => BuildPosition::SortedMembers(Box::new(sorter.sort([]))),
+            }
+        })?);
+        self.push_pending(if is_whole { Origin::AllRows } else { Origin::SomeRows }, rows);
+        Ok(())
+    }
+
+    /// Reads some of `members`, or ends the build if none remain.
+    fn read_sorted_members(
+        &mut self,
+        mut members: Box<dyn Iterator<Item = Element> + Send>,
+    ) -> Result<(), StorageError> {
+        let mut rows = Vec::new();
+        with_page_reads(|| {
+            while rows.len() < LOG_READ_BYTES
+                && let Some(member) = members.next()
+            {
+                put_element_row(&mut rows, member.id, member.version, Some(&member.content));
+            }
+        })?;
+        if rows.is_empty() {
+            return self.elements.is_score_index_complete().then_some(()).ok_or_else(|| corrupt(Malformed));
+        }
+        self.push_pending(Origin::SortedMembers, rows);
+        self.build = Some(BuildPosition::SortedMembers(members));
         Ok(())
     }
 
@@ -293,36 +359,19 @@ impl WorkingCopy {
             let put = match rows.origin {
                 Origin::Log(_) | Origin::AllRows => Elements::put,
                 Origin::SomeRows => Elements::put_unindexed,
-                Origin::Spilled => Elements::index_member,
+                Origin::SortedMembers => Elements::index_member,
             };
             self.is_modified |= with_page_reads(|| put(elements, id, version, content))?;
+            self.backlog_rows =
+                self.backlog_rows.saturating_sub(matches!(rows.origin, Origin::Log(_)).into());
             applied.rows += 1;
             applied.row_bytes += content.map_or(0, <[u8]>::len);
             rows.applied_bytes = rows.bytes.len() - reader.take_remaining().len();
         }
         self.pending.pop_front_if(|rows| rows.applied_bytes == rows.bytes.len());
+        if self.is_current() {
+            self.backlog_rows = 0;
+        }
         Ok(Applied { node_bytes: self.elements.resident_bytes().saturating_sub(resident_bytes), ..applied })
     }
-}
-
-/// Reads about `bytes_max` of the rows from `first_id` on. Also returns the element at which to continue, or `None` at
-/// the end of the rows.
-fn read_rows(
-    reader: &LargeKeyReader<'_>,
-    first_id: ElementId,
-    bytes_max: usize,
-) -> Result<(RowBuffer, Option<ElementId>), StorageError> {
-    let (mut rows, mut next) = (RowBuffer::default(), None);
-    let rest = reader.scan(IncludeStrings::None, first_id, |id, version, content| {
-        if rows.bytes() > bytes_max {
-            next = Some(id);
-            return ElementAction::Stop;
-        }
-        rows.push(id, version, content);
-        ElementAction::Skip
-    })?;
-    for (id, version, content) in rest.into_record().elements().into_iter().flat_map(Elements::rows) {
-        rows.push(id, version, content);
-    }
-    Ok((rows, next))
 }

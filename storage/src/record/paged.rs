@@ -31,7 +31,13 @@ impl Record {
     }
 
     /// Reduces a collection to the batch that the encoded `cursor` selects. The result is not paged. May block.
-    pub(crate) fn into_delta(self, cursor: &[u8]) -> Result<Record, StorageError> {
+    ///
+    /// # Errors
+    /// If a page cannot be read.
+    ///
+    /// # Panics
+    /// If `cursor` is malformed.
+    pub fn into_delta(self, cursor: &[u8]) -> Result<Record, StorageError> {
         let cursor = DeltaCursor::decode(cursor).expect("a cursor is validated when its message is decoded");
         let Some(elements) = self.elements().filter(|elements| elements.is_divisible()) else {
             return self.into_resident();

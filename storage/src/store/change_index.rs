@@ -26,6 +26,11 @@ impl Store {
         (is_current && is_complete).then(|| self.change_index.floor())
     }
 
+    /// The latest `start` that was passed to [`Store::begin_comparison`].
+    pub fn latest_comparison_start(&self) -> Hlc {
+        self.change_index.seal()
+    }
+
     /// For each of `ranges`, the digest of the rows in `window`; `None` if the index no longer covers the window. The
     /// digests cover at least the rows that were committed before the last [`Store::begin_comparison`]. If two
     /// replicas have equal digests, they have received the same rows. May block on disk I/O.

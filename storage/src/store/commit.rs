@@ -176,8 +176,9 @@ impl Store {
         let visibility = self.visibility();
         let mut expiry_transitions = self.finish_paged_commits(&mut paged_rows, &visibility);
         let (mut paged_indexes, mut indexes) = (paged_rows.indexes.into_iter().peekable(), 0..);
-        let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         let mut committer = self.cache.committer();
+        committer.adds_keys = batch.fills_cache;
+        let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for chunk in chunks {
             self.prefetch_for_write(chunk.clone().map(|staged_row| staged_row.hash));
             for (staged_row, index) in chunk.zip(&mut indexes) {

@@ -196,11 +196,23 @@ impl Store {
     /// Does nothing while the key still has a hint, or in the rare case that concurrent commits block all
     /// [`HANDOFF_ATTEMPTS_MAX`] attempts. Returns whether rows were removed. May block on disk I/O.
     pub fn delete_fallback_rows(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
-        self.check_poison()?;
-        let add_deletions = |batch: &mut Batch| {
+        let is_deleted = self.remove_non_replica_rows(key, |batch| {
             delete_rows(self.engine.as_ref(), key, batch, |row| record.covers(row)).map(|_| ())
-        };
-        let removal_result = self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, add_deletions, |batch| {
+        })? == Some(true);
+        if is_deleted {
+            self.hints.record_handed_off();
+        }
+        Ok(is_deleted)
+    }
+
+    /// Like [`Store::remove_rows`], for rows that the key's replicas keep.
+    pub(super) fn remove_non_replica_rows(
+        &self,
+        key: KeyRef<'_>,
+        add_deletions: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
+    ) -> Result<Option<bool>, StorageError> {
+        self.check_poison()?;
+        self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, add_deletions, |batch| {
             let pending_marks = self.tree.begin_commit(batch);
             self.change_index.log_removal(key, batch);
             self.write_and_drop_pages(key, batch, |batch| self.write_unsynced(batch))?;
@@ -208,11 +220,7 @@ impl Store {
             self.key_counts
                 .apply(&[(key.slot(), key.db, ExpiryTransition::UNKNOWN)], &self.flush_versions.all());
             Ok(())
-        })?;
-        if removal_result == Some(true) {
-            self.hints.record_handed_off();
-        }
-        Ok(removal_result == Some(true))
+        })
     }
 
     /// Removes rows of `key` in two steps: `add_deletions`, which may be slow, fills a batch, and `write`

@@ -39,6 +39,7 @@ const IDLE_CALLS_BEFORE_FLUSH: usize = 50;
 #[derive(Default)]
 pub(super) struct PageMaintenance {
     unflushed_deletions: usize,
+    call_count: usize,
     idle_calls: usize,
     /// The collection whose trees are being built. Builds take turns, because each needs a sort buffer.
     build: Weak<PagedCollection>,
@@ -69,7 +70,7 @@ impl Store {
     fn with_disk<R>(&self, work: impl FnOnce(Disk<'_>) -> R) -> R {
         let write = |batch: &mut Batch| {
             self.check_poison()?;
-            self.engine.throttle_page_writes();
+            self.engine.throttle_writes(Family::Pages);
             self.write_unsynced(batch)
         };
         work(Disk { engine: self.engine.as_ref(), write: &write })
@@ -258,7 +259,10 @@ impl Store {
     /// second, and again at once if it returns `true`. May block.
     pub fn maintain_pages(&self) -> Result<bool, StorageError> {
         let mut maintenance = self.page_maintenance.lock();
-
+        maintenance.call_count += 1;
+        if maintenance.call_count.is_multiple_of(IDLE_CALLS_BEFORE_FLUSH) {
+            self.reclaim_staged_chunks()?;
+        }
         let deleted_count = self.with_disk(|disk| self.paged.collect_garbage(disk))?;
         maintenance.unflushed_deletions += deleted_count;
         maintenance.idle_calls =

@@ -107,6 +107,36 @@ impl Store {
         }
     }
 
+    /// Like [`Store::read_for_repair`] for each of `keys`, but faster if they are close together on the ring.
+    pub fn read_all_for_repair(&self, keys: &[KeyRef<'_>]) -> Result<Vec<(Record, bool)>, StorageError> {
+        let scanned = read::dense::read_keys(self.engine.as_ref(), keys, self.large_collection_limits)?;
+        let read = |(&key, record)| match record {
+            Some(record) => Ok((self.apply_visibility(key, record), true)),
+            None => self.read_for_repair(key),
+        };
+        keys.iter().zip(scanned).map(read).collect()
+    }
+
+    /// Reads `keys` into the row cache, as far as they are close enough together on the ring for a scan to be faster
+    /// than separate reads. Errors are left for those reads to report. May block.
+    pub fn read_ahead<'k>(&self, keys: impl Iterator<Item = KeyRef<'k>>) {
+        let with_lease = |key| match self.cache.get(key) {
+            Lookup::Miss(lease) if self.paged.find(key).is_none() => Some((key, lease)),
+            _ => None,
+        };
+        let (keys, leases): (Vec<_>, Vec<_>) = keys.filter_map(with_lease).unzip();
+        let scanned = read::dense::read_keys(self.engine.as_ref(), &keys, self.large_collection_limits);
+        for ((key, lease), record) in keys.into_iter().zip(leases).zip(scanned.into_iter().flatten()) {
+            if let Some(record) = record.filter(|_| self.is_complete(key.slot())) {
+                self.cache.fill(
+                    key,
+                    lease,
+                    record.without_flushed_elements(self.flush_versions.for_db(key.db)),
+                );
+            }
+        }
+    }
+
     /// Whether the rows of `key` from `since` on are too many to hold in memory and send in one message. May block
     /// for as long as [`Store::load`].
     pub fn is_too_large_to_send(&self, key: KeyRef<'_>, since: Hlc) -> Result<bool, StorageError> {

@@ -14,6 +14,7 @@ mod change_index;
 #[path = "../common/mod.rs"]
 mod common;
 mod contract;
+mod dense_reads;
 #[cfg(feature = "rocksdb")]
 mod fixture;
 mod hints;

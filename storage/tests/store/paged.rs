@@ -22,6 +22,9 @@ contract! {
     a_long_string_replaces_a_paged_collection,
     building_the_score_index_writes_each_page_about_once,
     a_bulk_load_stops_rewriting_pages_unless_the_collection_is_read_whole,
+    removing_most_members_costs_no_more_than_a_few_builds,
+    long_members_do_not_multiply_the_cost_of_a_build,
+    an_orphaned_collection_is_examined_and_deleted_without_loading_it,
     the_rows_since_a_timestamp_are_found_without_reading_the_older_ones,
 }
 
@@ -118,6 +121,46 @@ fn a_read_after_a_restart_touches_only_a_few_pages(disk: &Disk) {
 /// The members in `numbers`, with scores in no particular order.
 fn shuffled(numbers: std::ops::Range<u64>) -> impl Iterator<Item = (u64, Option<u64>)> {
     numbers.map(|member| (member, Some(member.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40)))
+}
+
+fn an_orphaned_collection_is_examined_and_deleted_without_loading_it(disk: &Disk) {
+    let (store, range) = (open(disk, 1 << 20), gyre_storage::tree::PrefixRange::of_slot(key().slot()));
+    fill(&store, 500);
+    write(&store, 2, (1..500).map(|member| (member, Some(0))));
+    let is_loaded = |record: &Record| record.rows(key()).count() > 10;
+    assert_eq!(store.delete_orphaned_rows(range, is_loaded), Ok(Hlc(1)));
+    assert_eq!(store.delete_orphaned_rows(range, |_| true), Ok(Hlc(u64::MAX)));
+    assert!(store.load(key()).unwrap().is_absent() && store.read_rows(key()).unwrap().is_absent());
+}
+
+fn long_members_do_not_multiply_the_cost_of_a_build(disk: &Disk) {
+    let store = disk
+        .open_with(|options| {
+            (options.page_cache_bytes, options.spill_buffer_bytes, options.collection_bytes_max) =
+                (1 << 20, 64 << 10, 2_000);
+        })
+        .unwrap();
+    let mut patch = Patch::default();
+    for name in (0..3_000).map(|number| format!("{number:0>3000}").into_bytes()) {
+        patch.put(ElementId::from_name(KIND, &name), &name, &encode_score(0.0).to_be_bytes());
+    }
+    commit(&store, &[patch_row(1, &patch.into_bytes())]);
+    assert_matches_rows(&store);
+    assert!(store.stats().pages.pages_written < 2_000, "{:?}", store.stats().pages);
+}
+
+fn removing_most_members_costs_no_more_than_a_few_builds(disk: &Disk) {
+    let disk_options = |options: &mut gyre_storage::StoreOptions| {
+        (options.page_cache_bytes, options.collection_bytes_max) = (1 << 20, 2_000);
+    };
+    let store = disk.open_with(disk_options).unwrap();
+    fill(&store, 40_000);
+    let build_pages = store.stats().pages.pages_written;
+    write(&store, 2, (2..40_000).map(|member| (member, None)));
+    assert_eq!(scores(&store.load(key()).unwrap()), [0.0, 1.0]);
+    let removal_pages = store.stats().pages.pages_written - build_pages;
+    assert!(removal_pages < 2 * build_pages, "{removal_pages} pages, and {build_pages} for the build");
+    assert_matches_rows(&store);
 }
 
 fn building_the_score_index_writes_each_page_about_once(disk: &Disk) {

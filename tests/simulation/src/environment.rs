@@ -89,6 +89,7 @@ pub(crate) struct Env {
     pub(crate) undetected_clock_errors: u64,
     /// The number of batches committed.
     pub(crate) commits: u64,
+    pub(crate) applied_chunks: u64,
     /// The number of records that hinted handoff has sent.
     pub(crate) hints_replayed: u64,
     /// The tombstone grace period. `None` disables tombstone GC.
@@ -155,6 +156,7 @@ impl Env {
             are_most_clocks_correct: plan.are_most_clocks_correct(),
             undetected_clock_errors: 0,
             commits: 0,
+            applied_chunks: 0,
             hints_replayed: 0,
             tombstone_grace: plan.tombstone_grace,
             slots: slots_of(&plan.keys),

@@ -56,7 +56,9 @@ pub(crate) enum WorkerEvent {
     /// The timer of a sleeping task fires.
     Timer(oneshot::Sender<()>),
     /// A record was read from the disk.
-    RecordRead { completion: CompletionTag, key: KeyBuf },
+    RecordRead { completion: CompletionTag, key: KeyBuf, applied_chunk_count: u32 },
+    /// A request to the store has failed before it was added to a batch.
+    StoreFailed { completion: CompletionTag },
     /// A page of keys was scanned.
     PageScanned { completion: CompletionTag, range: ScanRange },
     /// The keys of some slots were counted.
@@ -128,7 +130,7 @@ impl WorkerEvent {
     /// The number that represents this kind of event in the trace hash.
     fn trace_code(&self) -> usize {
         match self {
-            WorkerEvent::Commit => 1,
+            WorkerEvent::Commit | WorkerEvent::StoreFailed { .. } => 1,
             WorkerEvent::Tick { .. } => 2,
             WorkerEvent::RecordRead { .. } => 3,
             WorkerEvent::PageScanned { .. } => 4,

@@ -26,13 +26,23 @@ impl Node {
                     self.step(env, worker, |core, shell, now| core.tick(shell, now));
                 }
             }
-            WorkerEvent::RecordRead { completion, key } => {
+            WorkerEvent::RecordRead { completion, key, applied_chunk_count } => {
                 self.step(env, worker, |core, shell, now| {
                     if shell.decline_large_read(completion, key.key()) {
                         return core.on_large_collection(shell, now, completion);
                     }
+                    if core.is_applying_bulk_write(key.key())
+                        || shell.store.applied_chunk_count(key.key()) != applied_chunk_count
+                    {
+                        return core.repeat_read(shell, now, completion, key.key());
+                    }
                     let record = shell.read_store(completion, key.key());
                     core.on_local_record(shell, now, completion, record);
+                });
+            }
+            WorkerEvent::StoreFailed { completion } => {
+                self.step(env, worker, |core, shell, now| {
+                    core.on_applied(shell, now, completion, Err(Reason::Storage));
                 });
             }
             WorkerEvent::PageScanned { completion, range } => {

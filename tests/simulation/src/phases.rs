@@ -403,6 +403,9 @@ impl World {
                     node.index, process.transactions
                 ));
             }
+            if process.store.has_staged_chunks() == Ok(true) {
+                return Err(format!("node {} has staged chunks that no transaction refers to", node.index));
+            }
             let in_flight: usize =
                 process.workers.iter().map(|worker| worker.core.borrow().unfinished_operations()).sum();
             if in_flight > 0 {

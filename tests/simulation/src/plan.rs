@@ -455,6 +455,7 @@ impl RunPlan {
             large_collection_threshold: LARGE_COLLECTION_THRESHOLD,
             page_cache_bytes: self.row_cache_bytes / 128,
             page_entries_max: 2,
+            spill_buffer_bytes: if self.has_bulk_writes() { 400 } else { defaults.spill_buffer_bytes },
             ..defaults
         }
     }

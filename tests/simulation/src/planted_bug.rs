@@ -129,11 +129,13 @@ pub enum PlantedBug {
     WaitCountsIntents,
     /// The executor's host reports a commit that has timed out as one that had no effect.
     TimeoutReportedAsAbort,
+    /// A replica deletes one staged chunk of a bulk write without applying it.
+    StagedChunkSkipped,
 }
 
 impl PlantedBug {
     /// All planted bugs.
-    pub const ALL: [PlantedBug; 48] = [
+    pub const ALL: [PlantedBug; 49] = [
         PlantedBug::AckBeforeApply,
         PlantedBug::NoReadRepair,
         PlantedBug::LastArrivalWins,
@@ -182,6 +184,7 @@ impl PlantedBug {
         PlantedBug::WaitOvercounts,
         PlantedBug::WaitCountsIntents,
         PlantedBug::TimeoutReportedAsAbort,
+        PlantedBug::StagedChunkSkipped,
     ];
 
     /// The bug's name on the command line.
@@ -235,6 +238,7 @@ impl PlantedBug {
             PlantedBug::WaitOvercounts => "wait-overcounts",
             PlantedBug::WaitCountsIntents => "wait-counts-intents",
             PlantedBug::TimeoutReportedAsAbort => "timeout-reported-as-abort",
+            PlantedBug::StagedChunkSkipped => "staged-chunk-skipped",
         }
     }
 
@@ -391,6 +395,7 @@ impl PlantedBug {
                 | PlantedBug::AppliedBeforePrepared
                 | PlantedBug::WaitCountsIntents
                 | PlantedBug::TimeoutReportedAsAbort
+                | PlantedBug::StagedChunkSkipped
                 | PlantedBug::ReadsDoNotWait
                 | PlantedBug::IntentLostInCrash
                 | PlantedBug::IntentDropped

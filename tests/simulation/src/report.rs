@@ -40,6 +40,8 @@ pub struct SimulationReport {
     pub rows_created: u64,
     /// Write batches that stores committed.
     pub commits: u64,
+    /// The chunks of bulk writes that replicas have applied.
+    pub applied_chunks: u64,
     /// Faults injected.
     pub faults_injected: u64,
     /// Process crashes.
@@ -131,7 +133,7 @@ impl SimulationReport {
         self.hash = env.queue.hash();
         self.hours = env.queue.now() as f64 / HOUR as f64;
         self.rows_created = env.journal.rows_created();
-        self.commits = env.commits;
+        (self.commits, self.applied_chunks) = (env.commits, env.applied_chunks);
         self.undetected_clock_errors = env.undetected_clock_errors;
         self.peers_marked_down = env.peers_marked_down;
         self.link_stalls = env.link_stalls.len() as u64;
@@ -160,6 +162,7 @@ impl SimulationReport {
         self.abandoned += other.abandoned;
         self.rows_created += other.rows_created;
         self.commits += other.commits;
+        self.applied_chunks += other.applied_chunks;
         self.faults_injected += other.faults_injected;
         self.crashes += other.crashes;
         self.batches_lost += other.batches_lost;

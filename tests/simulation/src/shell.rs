@@ -224,7 +224,7 @@ impl Shell for SimShell<'_> {
             }
             _ => message,
         };
-        if matches!(message, Message::Prepare { .. }) {
+        if matches!(message, Message::Prepare { .. } | Message::Stage { .. }) {
             // A transaction's ID is a version. Like the server, persist an upper bound of the clock before
             // the ID leaves the node, so that a restarted process cannot use the same ID again.
             let _ = self.store.persist_clock(self.hlc.latest());
@@ -351,6 +351,21 @@ impl Shell for SimShell<'_> {
         self.pending.waiters.push(CommitWaiter { completion, register_write: None });
     }
 
+    fn apply_staged_chunk(&mut self, completion: CompletionTag, key: KeyRef<'_>, entry_key: &[u8]) {
+        self.schedule_commit();
+        self.env.applied_chunks += 1;
+        if self.env.bug == Some(PlantedBug::StagedChunkSkipped) && entry_key.ends_with(&[1]) {
+            self.pending.batch.put_transaction_entry(entry_key, None);
+        } else if self.store.push_staged_chunk(&mut self.pending.batch, key, entry_key).is_err() {
+            return self.schedule(MS, WorkerEvent::StoreFailed { completion });
+        }
+        self.pending.waiters.push(CommitWaiter { completion, register_write: None });
+    }
+
+    fn spare_disk_bytes(&self) -> u64 {
+        self.store.disk_stats().spare_bytes()
+    }
+
     fn is_complete(&self, slot: Slot) -> bool {
         self.store.is_complete(slot)
     }
@@ -365,7 +380,11 @@ impl Shell for SimShell<'_> {
             return Some(self.store_bug.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
-        self.schedule(delay, WorkerEvent::RecordRead { completion, key: KeyBuf::of(key) });
+        let applied_chunk_count = self.store.applied_chunk_count(key);
+        self.schedule(
+            delay,
+            WorkerEvent::RecordRead { completion, key: KeyBuf::of(key), applied_chunk_count },
+        );
         None
     }
 

@@ -141,7 +141,10 @@ impl World {
         let id = self.transactions.last_id + 1;
         self.transactions.last_id += programs.len() as u64;
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
-        let steps = (id..).zip(programs).map(|(id, program)| Step::new(id, program)).collect();
+        let steps = (id..)
+            .zip(programs)
+            .map(|(id, program)| Step::new(id, program, self.plan.has_bulk_writes()))
+            .collect();
         let (address, started_at) = (WorkerAddress { node, worker }, self.env.queue.now());
         self.transactions.in_progress.insert(id, Pipeline { client, address, started_at, steps });
         let delay = self.env.random.within(20..300);
@@ -177,6 +180,7 @@ impl World {
             user: None,
             needs_select_permission: false,
             needs_changed_keys: false,
+            accepts_deferred_reply: false,
         };
         let request = Request::new(id, options, steps.iter().map(|step| Rc::clone(&step.transaction)));
         let worker = self.task_worker(address);

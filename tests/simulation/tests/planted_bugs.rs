@@ -9,7 +9,7 @@ const THREADS: usize = 2;
 
 /// Each bug, with the maximum number of seeds that may be tried before it is caught. `docs/simulation.md`
 /// lists how many seeds it actually takes to catch each one.
-const SEED_LIMITS: [(PlantedBug, u64); 48] = [
+const SEED_LIMITS: [(PlantedBug, u64); 49] = [
     (PlantedBug::AckBeforeApply, 20),
     (PlantedBug::NoReadRepair, 30),
     (PlantedBug::LastArrivalWins, 10),
@@ -58,6 +58,7 @@ const SEED_LIMITS: [(PlantedBug, u64); 48] = [
     (PlantedBug::WaitOvercounts, 5),
     (PlantedBug::WaitCountsIntents, 20),
     (PlantedBug::TimeoutReportedAsAbort, 100),
+    (PlantedBug::StagedChunkSkipped, 30),
 ];
 
 /// Whether the bug takes so long to catch that only `make nightly` tests it. That applies to the bugs that

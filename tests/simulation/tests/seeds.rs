@@ -119,7 +119,7 @@ fn transactions_are_atomic_under_any_fault() {
     let [committed, rejected, outcome_unknown] = report.transaction_outcomes;
     assert!(committed > 30_000 && rejected + outcome_unknown < committed / 4, "{report}");
     assert!(report.requests_forwarded > 5_000 && report.large_collection_reads > 100, "{report}");
-    assert!(report.remote_key_calls > 100, "{report}");
+    assert!(report.remote_key_calls > 100 && report.applied_chunks > 100, "{report}");
 }
 
 #[test]

@@ -179,6 +179,10 @@ impl Shell for MockShell {
         self.log_batch.push((completion, key.to_vec(), value.map(<[u8]>::to_vec)));
     }
 
+    fn apply_staged_chunk(&mut self, completion: CompletionTag, _: KeyRef<'_>, entry_key: &[u8]) {
+        self.set_log_entry(completion, entry_key, None);
+    }
+
     fn is_complete(&self, _: Slot) -> bool {
         !self.has_lost_rows
     }

@@ -9,7 +9,7 @@
 //! single replica.
 //!
 //! 1. **Validate.** The coordinator locks all keys on its own node. If it is a replica of a key, it also
-//!    checks that the key has not changed since the transaction read it.
+//!    checks that the key has not changed since the transaction read it. It then [stages](stage) any bulk writes.
 //! 2. **Prepare.** The other replicas [lock and validate](super::prepare) the keys, and persist the rows as
 //!    an intent.
 //! 3. **Propose.** Once a majority of each key's replicas has prepared, the coordinator persists its own
@@ -34,8 +34,10 @@
 mod apply;
 mod decide;
 mod retry;
+mod stage;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -43,6 +45,7 @@ use gyre_storage::Version;
 
 use self::apply::RowRequests;
 use self::retry::RetryState;
+use self::stage::Staging;
 use super::key_locks::KeyLocks;
 use super::prepare::{VALIDATE_ROUND, Validation, prefetch, validate, validate_response};
 use crate::coordinator::Coordinator;
@@ -69,10 +72,12 @@ const PREPARE_ROUND: u8 = 2;
 const VOTE_ROUND: u8 = 3;
 /// The round number of the requests that announce the decision.
 const DECIDE_ROUND: u8 = 4;
+/// The round numbers that the requests to stage chunks use in turn.
+const STAGE_ROUNDS: Range<u8> = 5..37;
 /// The round number of the first request that sends rows to a node that holds no intent. Each further request
 /// to that node uses the next higher number, so that a duplicate reply is not mistaken for the reply to
 /// another request.
-const FIRST_ROWS_ROUND: u8 = 5;
+const FIRST_ROWS_ROUND: u8 = STAGE_ROUNDS.end;
 
 impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
@@ -95,7 +100,12 @@ impl Coordinator {
         has_fresh_reads: bool,
         retry_id: Option<RequestId>,
     ) {
-        let (levels, is_read_only) = (levels.into(), !parts.iter().any(TransactionPart::is_write));
+        let (mut levels, is_read_only) = (levels.into(), !parts.iter().any(TransactionPart::is_write));
+        if parts.iter().any(|part| part.bulk.is_some()) {
+            // Only an intent makes a bulk write atomic.
+            [levels.read, levels.write] =
+                [levels.read, levels.write].map(|level| level.max(Consistency::Quorum));
+        }
         let (mut locks, retry) = retry_id.map(|retry_id| self.take_retry_state(retry_id)).unwrap_or_default();
         if parts.is_empty() || !locks.are_held_for(&parts) || self.overload_error().is_some() {
             locks.release(shell);
@@ -114,6 +124,7 @@ enum Phase {
     Locking,
     /// The local record of a key is being read for validation. The value is the key's index in `parts`.
     Validating(usize),
+    Staging,
     Preparing,
     /// This node's intent and vote are being persisted.
     Persisting,
@@ -174,6 +185,8 @@ pub(crate) struct CommitOp {
     /// into the transaction's entry in that table.
     locks: KeyLocks,
     phase: Phase,
+    /// `None` until the staging of bulk writes begins.
+    staging: Option<Box<Staging>>,
     /// Whether this node could not read its store to validate a key, and therefore does not prepare the
     /// transaction itself.
     is_abstaining: bool,
@@ -222,6 +235,7 @@ impl CommitOp {
             has_yielded: false,
             locks,
             phase: Phase::Locking,
+            staging: None,
             is_abstaining: false,
             members: None,
             participants: BTreeMap::new(),
@@ -337,7 +351,7 @@ impl CommitOp {
     /// Whether the coordinator may still abort the transaction on its own. That is safe until it starts to
     /// persist its own vote, because no node can have voted for *commit* before then.
     fn may_cancel(&self) -> bool {
-        matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Preparing)
+        matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Staging | Phase::Preparing)
     }
 
     /// The [`TransactionPart`] and the `KeyProgress` of each key that the transaction writes.
@@ -363,6 +377,7 @@ impl CommitOp {
     /// Continues the commit as far as possible with the replies received so far.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
+            Phase::Staging => self.advance_staging(cx),
             Phase::Preparing => self.advance_preparing(cx),
             Phase::Proposing(_) => self.advance_proposing(cx),
             Phase::Applying(_) => self.advance_applying(cx),
@@ -435,6 +450,7 @@ impl Operation for CommitOp {
                 }
             }
             (Phase::Locking | Phase::Validating(_) | Phase::Aborted, _) => Action::Wait,
+            (Phase::Staging, _) => self.on_stage_reply(cx, &response),
             (Phase::Persisting, body) if is_local && response.round == VOTE_ROUND => {
                 self.on_persisted(cx, body)
             }
@@ -456,6 +472,7 @@ impl Operation for CommitOp {
         match self.phase {
             Phase::Aborted if is_pausing => {}
             Phase::Aborted => return Action::Wait,
+            Phase::Staging => self.skip_staging_nodes(|node| !cx.is_self(node) && !cx.env.is_alive(node)),
             Phase::Applying(decided_at) => self.handle_stragglers(cx, decided_at),
             _ => {
                 self.ask_spare_participants(cx);
@@ -473,6 +490,11 @@ impl Operation for CommitOp {
             return Action::Remove;
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
+        if self.phase == Phase::Staging {
+            self.skip_staging_nodes(|_| true);
+            let action = self.advance(cx);
+            return self.intercept_finish(cx, action);
+        }
         let is_extended = self.may_extend_deadline.replace(false) == Some(true) && self.may_cancel();
         if is_extended || cx.now.mono < self.earliest_deadline {
             return Action::Wait;

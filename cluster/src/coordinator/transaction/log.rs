@@ -18,19 +18,39 @@
 //! when it restarts.
 //!
 //! The log also holds the [votes](crate::coordinator::cas_vote) of compare-and-sets, at higher indexes.
+//!
+//! The key of a [staged chunk](super::staging) has the same form, with [`STAGED_ENTRY_BIT`] set. Such chunks are not
+//! loaded at startup. Instead, the entry at [`STAGING_INDEX`] holds an upper bound on their indexes, as a `u32`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gyre_storage::{Hlc, StorageError, Store, Version};
+use gyre_storage::{Hlc, STAGED_ENTRY_BIT, StorageError, Store, Version};
 
 use super::key_locks::KeyLocks;
-use super::table::{Entry, HeldIntent, RecoveryState, TransactionTable};
+use super::table::{Entry, HeldIntent, RecoveryState, StagedChunks, TransactionTable};
 use crate::coordinator::cas_vote::{self, InDoubtVote, VoteId};
 use crate::coordinator::shell::{LOG_CHUNK_BYTES, LogKey, log_key};
 use crate::transaction::paxos::{Decision, TransactionRecord};
 use crate::transaction::{Intent, TransactionId, TransactionMembers};
 use crate::wire::{Malformed, Reader};
+
+const STAGING_INDEX: u32 = cas_vote::FIRST_INDEX - 1;
+
+/// Whether the keys of transaction `id` can be told from those of staged chunks. That holds until the year 6429.
+pub(super) fn is_valid_id(id: TransactionId) -> bool {
+    record_key(id)[0] & STAGED_ENTRY_BIT == 0
+}
+
+pub(super) fn staging_key(id: TransactionId) -> LogKey {
+    log_key(id.0, STAGING_INDEX)
+}
+
+pub(super) fn staged_chunk_key(id: TransactionId, index: u32) -> LogKey {
+    let mut key = log_key(id.0, index);
+    key[0] |= STAGED_ENTRY_BIT;
+    key
+}
 
 pub(super) fn record_key(id: TransactionId) -> LogKey {
     log_key(id.0, 0)
@@ -79,12 +99,19 @@ impl TransactionTable {
     pub fn load(log: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<TransactionTable, Malformed> {
         let mut transactions = BTreeMap::<TransactionId, LoggedTransaction>::new();
         let mut votes = BTreeMap::<Version, BTreeMap<u32, Vec<u8>>>::new();
+        let table = TransactionTable::default();
         for (key, value) in log {
             let mut key = Reader::new(&key);
             let (hlc, node) = (Hlc(u64::from_be_bytes(key.array()?)), u64::from_be_bytes(key.array()?));
             let index = u32::from_be_bytes(key.array()?);
             if index >= cas_vote::FIRST_INDEX {
                 votes.entry(Version { hlc, node }).or_default().insert(index, value);
+                continue;
+            }
+            if index == STAGING_INDEX {
+                let staged =
+                    StagedChunks { index_end: Reader::new(&value).u32()?, ..StagedChunks::default() };
+                table.lock().staged_chunks.insert(TransactionId(Version { hlc, node }), staged);
                 continue;
             }
             let transaction = transactions.entry(TransactionId(Version { hlc, node })).or_default();
@@ -97,7 +124,6 @@ impl TransactionTable {
                 transaction.intent.extend(value);
             }
         }
-        let table = TransactionTable::default();
         for (id, transaction) in transactions {
             table.insert(&mut table.lock(), id, transaction.into_entry()?);
         }
@@ -132,17 +158,26 @@ impl TransactionTable {
     /// malformed, it is discarded as a whole.
     ///
     /// # Errors
-    /// Fails if the store has failed. The log is then unchanged.
+    /// Fails if the store has failed. The call may then be repeated.
     pub fn clear_log(store: &Store) -> Result<(), StorageError> {
         let (log, mut batch) = (store.transaction_log()?, store.batch());
         log.keys().for_each(|key| batch.put_transaction_entry(key, None));
         let table = TransactionTable::load(log).unwrap_or_default();
-        for entry in
-            table.lock().entries.values().filter(|entry| entry.record.decision == Some(Decision::Commit))
+        for (&id, entry) in
+            table.lock().entries.iter().filter(|(_, entry)| entry.record.decision == Some(Decision::Commit))
         {
             for part in entry.intent.iter().flat_map(|intent| &intent.parts).filter(|part| part.is_write()) {
+                for index in part.chunks() {
+                    let chunk_batch = &mut store.batch();
+                    store.push_staged_chunk(chunk_batch, part.key(), &staged_chunk_key(id, index))?;
+                    store.commit(chunk_batch)?;
+                }
                 part.rows.for_each_row(part.key(), |row| batch.push(row));
             }
+        }
+        for (&id, staged) in &table.lock().staged_chunks {
+            (0..staged.index_end)
+                .for_each(|index| batch.put_transaction_entry(&staged_chunk_key(id, index), None));
         }
         store.commit(&mut batch).map(drop)
     }
@@ -156,9 +191,9 @@ impl TransactionTable {
         let Ok(table) = TransactionTable::load(store.transaction_log()?) else { return Ok(Hlc::ZERO) };
         let state = table.lock();
         let parts = state.entries.values().flat_map(|entry| &entry.intent).flat_map(|intent| &intent.parts);
-        let rows = parts.flat_map(|part| part.rows.rows(part.key()));
+        let rows = parts.filter(|part| part.is_write()).map(|part| part.oldest_version().hlc);
         let votes = state.votes.values().map(|entry| entry.vote.id.version.hlc);
-        Ok(rows.map(|row| row.version.hlc).chain(votes).fold(Hlc(u64::MAX), Hlc::min))
+        Ok(rows.chain(votes).fold(Hlc(u64::MAX), Hlc::min))
     }
 }
 

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `commit` | how the coordinator runs the prepare, vote and apply phases |
 //! | `prepare` | how a participant locks and validates the keys that it stores |
+//! | `staging` | how a participant stores the chunks of bulk writes before it prepares |
 //! | `table` | the table of a node's unfinished transactions, and the keys that their intents block |
 //! | `participant` | how a node persists an intent and its Paxos votes, and applies or discards the intent |
 //! | `log` | the *transaction log*, which is the on-disk form of that table |
@@ -22,6 +23,7 @@ mod participant;
 mod prepare;
 mod reads;
 mod recovery;
+mod staging;
 mod table;
 
 pub(super) use commit::CommitOp;

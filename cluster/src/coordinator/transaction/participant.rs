@@ -6,6 +6,7 @@
 //! and a *record* is the Paxos state in that entry: the node's promise, its vote and the decision.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gyre_storage::repeated_name_bytes;
@@ -54,13 +55,14 @@ pub(super) struct PendingWrite {
     is_canceled: bool,
 }
 
-/// Which of three possible steps a [`PendingWrite`] performs: writing the intent to the transaction log,
-/// writing the record to that log, and applying the transaction's rows. The steps must reach the disk in that
-/// order.
+/// Which of four possible steps a [`PendingWrite`] performs: writing the intent to the transaction log,
+/// writing the record to that log, applying the next [staged chunk](super::staging), and applying the other rows.
+/// The steps must reach the disk in that order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Steps {
     logs_intent: bool,
     logs_record: bool,
+    applies_chunk: bool,
     applies_rows: bool,
 }
 
@@ -252,12 +254,15 @@ impl CoordinatorState {
         match is_large {
             true if logs_intent => Steps { logs_intent, ..Steps::default() },
             true if logs_record => Steps { logs_record, ..Steps::default() },
+            true if applies_rows && intent.parts.iter().any(|part| !part.chunks().is_empty()) => {
+                Steps { applies_chunk: true, ..Steps::default() }
+            }
             // Only this node takes part in the transaction. No other node will ask for the decision, so the
             // decision need not be logged.
             false if applies_rows && entry.members.nodes == [self.config.node] => {
                 Steps { applies_rows, ..Steps::default() }
             }
-            _ => Steps { logs_intent, logs_record, applies_rows },
+            _ => Steps { logs_intent, logs_record, applies_rows, applies_chunk: false },
         }
     }
 
@@ -267,8 +272,9 @@ impl CoordinatorState {
     pub(super) fn is_large(&self, part: &TransactionPart) -> bool {
         let name_bytes = |rows| repeated_name_bytes(part.key().key, rows);
         let elements = part.rows.elements().filter(|_| name_bytes(1) > 0);
-        part.rows.bytes() + elements.map_or(0, |elements| name_bytes(elements.rows().count()))
-            >= self.config.large_record_bytes
+        part.bulk.is_some()
+            || part.rows.bytes() + elements.map_or(0, |elements| name_bytes(elements.rows().count()))
+                >= self.config.large_record_bytes
     }
 
     /// Submits the steps of `write` to the store. Returns how many results the store will report for them.
@@ -301,6 +307,12 @@ impl CoordinatorState {
             );
             result_count += 1;
         }
+        if steps.applies_chunk {
+            self.config.transactions.applied_chunk_count.fetch_add(1, Ordering::SeqCst);
+            let part = entry.next_staged_part();
+            shell.apply_staged_chunk(completion, part.key(), &log::staged_chunk_key(id, part.chunks().start));
+            result_count += 1;
+        }
         let parts = entry.intent.iter().filter(|_| steps.applies_rows).flat_map(|intent| &intent.parts);
         for part in parts.filter(|part| part.is_write()) {
             if shell.apply_if_large(completion, part.key(), &part.rows) {
@@ -320,7 +332,7 @@ impl CoordinatorState {
                 || !replicas.contains(&local_node)
             {
                 for &replica in replicas.iter().filter(|&&replica| replica != local_node) {
-                    shell.store_hint(replica, part.key(), part.rows.newest_version());
+                    shell.store_hint(replica, part.key(), part.oldest_version());
                 }
             }
         }
@@ -334,6 +346,9 @@ impl CoordinatorState {
             intent.locks.release(shell);
         }
         let Some(entry) = state.entries.get_mut(&id) else { return };
+        if let Some(staged) = state.staged_chunks.get_mut(&id) {
+            staged.intent_entry_count = staged.intent_entry_count.max(entry.logged_chunk_count);
+        }
         self.transaction_state
             .obsolete_log_keys
             .extend(log::chunk_keys(id, std::mem::take(&mut entry.logged_chunk_count)));
@@ -350,8 +365,11 @@ impl CoordinatorState {
         let mut state = table.lock();
         match state.entries.get_mut(&id) {
             Some(Entry { pending_write: Some(write), .. }) => write.is_canceled = true,
-            Some(_) => self.release_intent(shell, &mut state, id),
-            None => {}
+            // A committed intent may have been applied in part. Recovery applies the rest.
+            Some(entry) if entry.record.decision != Some(Decision::Commit) => {
+                self.release_intent(shell, &mut state, id);
+            }
+            _ => {}
         }
     }
 
@@ -391,10 +409,19 @@ impl CoordinatorState {
 }
 
 impl Entry {
+    /// The part whose staged chunk is applied next.
+    fn next_staged_part(&mut self) -> &mut TransactionPart {
+        let mut parts = self.intent.iter_mut().flat_map(|intent| &mut intent.parts);
+        parts.find(|part| !part.chunks().is_empty()).expect("a chunk remains")
+    }
+
     /// Updates the entry after the store has completed the steps of `write`.
     fn on_written(&mut self, write: &PendingWrite) {
         if let Some(intent) = self.intent.as_mut().filter(|_| write.steps.logs_intent) {
             intent.unlogged_encoding = None;
+        }
+        if write.steps.applies_chunk {
+            self.next_staged_part().bulk.iter_mut().for_each(|bulk| bulk.chunks.start += 1);
         }
         if write.steps.logs_record {
             debug_assert!(write.record.promised >= self.record.promised, "promised ballots never decrease");
@@ -446,8 +473,17 @@ impl Coordinator {
     ) {
         let table = Arc::clone(&self.env.config.transactions);
         let mut state = table.lock();
-        let write = state.entries.get_mut(&id).and_then(|entry| entry.pending_write.as_mut());
-        let write = write.expect("an entry is not removed during its write");
+        let entry = state.entries.get_mut(&id).expect("an entry is not removed during its write");
+        let write = entry.pending_write.as_mut().expect("the entry has a write in progress");
+        if write.steps.applies_chunk && failure.is_none() {
+            // A bulk write may take any time, as long as it makes progress.
+            entry.recovery.in_doubt_at =
+                entry.recovery.in_doubt_at.max(self.env.new_recovery_state(now.mono, 0).in_doubt_at);
+            match write.requester {
+                Requester::Local(request) => self.extend_deadline(request, now.mono),
+                Requester::Peer { link, request } => shell.respond(link, &Message::InProgress { request }),
+            }
+        }
         (write.outstanding_results, write.failure) =
             (write.outstanding_results - 1, write.failure.or(failure));
         let ready_reply = if write.outstanding_results == 0 {

@@ -197,9 +197,12 @@ impl PrepareOp {
             cx.shell.respond(link, &Message::Prepared { request });
             return Action::Remove;
         };
-        // Reject the request if it was routed according to an outdated ring, or if this node does not take
-        // part in the transaction.
-        if members.epoch < cx.env.fence_epoch || !members.nodes.contains(&cx.env.config.node) {
+        // Reject the request if it was routed according to an outdated ring, if this node does not take part in
+        // the transaction, or if it lacks some of the rows.
+        if members.epoch < cx.env.fence_epoch
+            || !members.nodes.contains(&cx.env.config.node)
+            || !cx.env.claim_staged_chunks(cx.now.mono, id, self.intent.parts.iter())
+        {
             return self.reject(cx, Validation::Failed(Reason::Declined));
         }
         let recovery = cx.env.new_recovery_state(cx.now.mono, self.intent.total_bytes as usize);

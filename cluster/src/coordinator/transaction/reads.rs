@@ -4,9 +4,12 @@
 //! Once any row of a transaction is visible, a majority of the replicas of each key that it writes have
 //! either applied the transaction or stored its intent. A later quorum read overlaps that majority, so once
 //! one read has seen a write of the transaction, later reads see all of its writes. A read waits only for
-//! intents that existed when it arrived, so a steady flow of new transactions cannot delay it forever.
+//! intents that existed when it arrived, so a steady flow of new transactions cannot delay it forever. It also
+//! waits for a later intent with bulk writes, because those are not applied in one batch.
 
 use std::time::Duration;
+
+use std::sync::atomic::Ordering;
 
 use gyre_storage::{KeyRef, Record};
 
@@ -18,6 +21,7 @@ use crate::key::KeyBuf;
 use crate::level::{Consistency, Level, QuorumMode};
 use crate::message::Reason;
 use crate::time::{MonoMicros, Now};
+use crate::transaction::paxos::Decision;
 
 /// How often blocked reads check whether another worker has applied or discarded the intents that they are
 /// waiting for.
@@ -49,6 +53,7 @@ impl CoordinatorState {
         level: Level,
     ) -> Option<Record> {
         let table = &self.config.transactions;
+        let applied_chunk_count = table.applied_chunk_count.load(Ordering::SeqCst);
         if level.consistency > Consistency::One && table.may_block(key.hash64()) {
             let state = table.lock();
             if state.blocking_entries(key.hash64(), false).next().is_some() {
@@ -66,18 +71,53 @@ impl CoordinatorState {
                 return None;
             }
         }
-        shell.read(completion, key)
+        let record = shell.read(completion, key)?;
+        // Another worker may have begun to apply a bulk write since the check for intents.
+        if table.applied_chunk_count.load(Ordering::SeqCst) != applied_chunk_count
+            && record.elements().is_some()
+        {
+            return self.read_committed(shell, now, completion, key, level);
+        }
+        Some(record)
     }
 }
 
 impl Coordinator {
+    /// Whether this node may have applied only a part of a bulk write to `key`.
+    pub fn is_applying_bulk_write(&self, key: KeyRef<'_>) -> bool {
+        let table = &self.env.config.transactions;
+        table.may_block(key.hash64())
+            && table.lock().blocking_entries(key.hash64(), false).any(|entry| {
+                let mut parts = entry.intent.iter().flat_map(|intent| &intent.parts);
+                entry.record.decision == Some(Decision::Commit)
+                    && entry.recovery.intent_applies_to(QuorumMode::Sloppy)
+                    && parts.any(|part| part.bulk.is_some())
+            })
+    }
+
+    /// Repeats a read of [`Shell::read`] that [may have seen](gyre_storage::Store::applied_chunk_count) only a part of a
+    /// bulk write, once that write has been applied.
+    pub fn repeat_read(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        completion: CompletionTag,
+        key: KeyRef<'_>,
+    ) {
+        let level = Level { consistency: Consistency::Quorum, quorum_mode: QuorumMode::Sloppy };
+        if let Some(record) = self.env.read_committed(shell, now.mono, completion, key, level) {
+            self.on_local_record(shell, now, completion, Some(record));
+        }
+    }
+
     /// Serves the blocked reads that need not wait any longer.
     pub(in crate::coordinator) fn resume_reads(&mut self, shell: &mut dyn Shell, now: Now) {
         self.env.transaction_state.retry_reads_at = now.mono + RETRY_INTERVAL;
         for read in std::mem::take(&mut self.env.transaction_state.blocked_reads) {
             let state = self.env.config.transactions.lock();
             let earlier_entries = state.blocking_entries(read.key.key().hash64(), false).filter(|entry| {
-                entry.sequence <= read.last_entry_sequence
+                let mut parts = entry.intent.iter().flat_map(|intent| &intent.parts);
+                (entry.sequence <= read.last_entry_sequence || parts.any(|part| part.bulk.is_some()))
                     && entry.recovery.intent_applies_to(read.quorum_mode)
             });
             let in_doubt_at = earlier_entries.map(|entry| entry.recovery.in_doubt_at).max();

@@ -269,8 +269,9 @@ impl Coordinator {
         let is_empty = state.entries.is_empty() && state.votes.is_empty() && !has_claims;
         drop(state);
         incomplete_ids.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));
+        let has_staged_chunks = self.env.expire_staged_chunks(now.mono);
         self.env.delete_obsolete_log_entries(shell);
-        if !is_empty {
+        if !is_empty || has_staged_chunks {
             self.env.schedule_recovery_check(now.mono);
         }
         for recovery in due_recoveries {

@@ -42,6 +42,8 @@ pub struct TransactionTable {
     /// For each bucket, the number of intents, votes and claims on its keys. If the count in
     /// a key's bucket is zero, as it usually is, an operation on that key need not lock `state`.
     blocked_key_counts: Box<[AtomicU32]>,
+    /// Incremented before each staged chunk is applied.
+    pub(super) applied_chunk_count: AtomicU32,
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +53,7 @@ pub(super) struct TableState {
     /// whose intent blocks that key. An intent always blocks writes of the key. The item's last field is
     /// `true` if the intent blocks reads too.
     blocked_keys: HashTable<(u64, TransactionId, bool)>,
+    pub(super) staged_chunks: BTreeMap<TransactionId, StagedChunks>,
     /// The in-doubt votes, by the hash of their key.
     pub(super) votes: BTreeMap<u64, VoteEntry>,
     /// The log entries of incomplete or outdated votes that were found at startup, until a worker deletes them.
@@ -61,6 +64,19 @@ pub(super) struct TableState {
     claimed_keys: BTreeMap<(u64, Version), MonoMicros>,
     /// How many entries were ever inserted.
     pub(super) inserted_count: u64,
+}
+
+/// The [staged chunks](super::staging) of one transaction.
+#[derive(Debug, Default)]
+pub(super) struct StagedChunks {
+    /// The indexes of all chunks are below this one.
+    pub(super) index_end: u32,
+    pub(super) count: usize,
+    pub(super) bytes: u64,
+    /// The number of log entries of the released intent, which another worker may not have deleted yet.
+    pub(super) intent_entry_count: u32,
+    /// `None` if no new intent may refer to the chunks.
+    pub(super) expires_at: Option<MonoMicros>,
 }
 
 /// The latest priority claim of one operation.
@@ -156,7 +172,11 @@ impl Entry {
 impl Default for TransactionTable {
     fn default() -> TransactionTable {
         let blocked_key_counts = std::iter::repeat_with(AtomicU32::default).take(BUCKET_COUNT).collect();
-        TransactionTable { state: Mutex::default(), blocked_key_counts }
+        TransactionTable {
+            state: Mutex::default(),
+            blocked_key_counts,
+            applied_chunk_count: AtomicU32::new(0),
+        }
     }
 }
 
@@ -205,6 +225,7 @@ impl TransactionTable {
     /// locks.
     pub(super) fn take_intent(&self, state: &mut TableState, id: TransactionId) -> Option<HeldIntent> {
         let intent = state.entries.get_mut(&id)?.intent.take()?;
+        state.staged_chunks.get_mut(&id).into_iter().for_each(|staged| staged.expires_at = None);
         for hash in intent.parts.iter().map(|part| part.key().hash64()) {
             if let Ok(item) = state.blocked_keys.find_entry(hash, |item| (item.0, item.1) == (hash, id)) {
                 item.remove();

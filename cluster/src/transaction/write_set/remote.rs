@@ -20,7 +20,7 @@
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 
 use super::evaluation_cache::{EvaluationCache, state_id};
-use super::{Entry, WriteSet, WriteSetEnv};
+use super::{WriteSet, WriteSetEnv};
 use crate::rmw::{Rmw, RmwError, RmwReply, limits};
 use crate::wire::{Malformed, Reader, put_length_prefixed, put_u64, put_version};
 
@@ -201,14 +201,10 @@ impl WriteSet {
 
     /// Discards the buffered rows, so that a commit only validates the reads.
     pub fn discard_rows(&mut self) {
-        self.entries
-            .iter_mut()
-            .for_each(|entry| (entry.written_rows, entry.flushed_creation) = (Record::ABSENT, None));
+        self.entries.iter_mut().for_each(|entry| {
+            (entry.written_rows, entry.flushed_creation, entry.bulk) = (Record::ABSENT, None, None);
+        });
         self.written_bytes = 0;
-    }
-
-    fn entry_mut(&mut self, key: KeyRef<'_>) -> &mut Entry {
-        self.position(key).and_then(|position| self.entries.get_mut(position)).expect("the key was read")
     }
 }
 

@@ -7,6 +7,7 @@ use super::item::Item;
 use super::node::Node;
 use super::paging::follow;
 use super::{Sequence, child_at};
+use crate::elements::page::count_scanned_leaf;
 
 /// An iterator over copies of the items in a range of ranks. It owns a clone of the sequence, and keeps only its
 /// current leaf in memory.
@@ -37,6 +38,7 @@ impl<T: Item> Cursor<T> {
         {
             return Some(item.clone());
         }
+        count_scanned_leaf(self.sequence.paging.is_some());
         let (mut node, mut index) = (self.sequence.root.clone()?, rank);
         while let Node::Branch(children) = &*node {
             node = follow(&child_at(&mut children.iter(), &mut index)?.link, self.sequence.paging.as_deref());

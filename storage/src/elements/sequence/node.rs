@@ -121,10 +121,7 @@ impl<T: Item> Node<T> {
     pub(super) fn bytes(&self) -> usize {
         let entry_bytes = match self {
             Node::Leaf(items) => items.capacity() * size_of::<T>() + heap_bytes(items),
-            Node::Branch(children) => {
-                let key_bytes = children.iter().map(|child| child.first_key.heap_bytes()).sum::<usize>();
-                children.capacity() * size_of::<Child<T>>() + key_bytes
-            }
+            Node::Branch(children) => children.capacity() * size_of::<Child<T>>() + key_bytes(children),
         };
         size_of::<Node<T>>() + entry_bytes
     }
@@ -177,4 +174,9 @@ impl<T: Item> Node<T> {
 /// The memory that `items` refer to.
 pub(super) fn heap_bytes<T: Item>(items: &[T]) -> usize {
     items.iter().map(T::heap_bytes).sum()
+}
+
+/// The memory that the keys of `children` refer to.
+pub(super) fn key_bytes<T: Item>(children: &[Child<T>]) -> usize {
+    children.iter().map(|child| child.first_key.heap_bytes()).sum()
 }

@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use super::item::Item;
-use super::node::{Child, LEAF_HEAP_BYTES_MAX, Link, NODE_ENTRIES_MAX, Node, heap_bytes};
+use super::node::{Child, LEAF_HEAP_BYTES_MAX, Link, NODE_ENTRIES_MAX, Node, heap_bytes, key_bytes};
 use super::paging::{Paging, follow, required};
 use super::search::Search;
+
+/// A branch with long keys is split early, like a leaf with long items, but only if it has more children than this.
+const BRANCH_CHILDREN_MIN: usize = 7;
 
 /// One update of a tree.
 pub(super) struct Update<'p, T: Item> {
@@ -88,10 +91,9 @@ impl<'p, T: Item> Update<'p, T> {
                 let Some(split_off_child) = split_off_child else { return (previous, None) };
                 child.len -= split_off_child.len;
                 children.insert(index + 1, split_off_child);
-                (
-                    previous,
-                    (children.len() > self.entries_max).then(|| Node::Branch(split(children, index + 1))),
-                )
+                let is_too_large = children.len() > self.entries_max
+                    || children.len() > BRANCH_CHILDREN_MIN && key_bytes(children) > LEAF_HEAP_BYTES_MAX;
+                (previous, is_too_large.then(|| Node::Branch(split(children, index + 1))))
             }
         };
         (previous, right_half.and_then(|right_half| Child::from_node(Arc::new(right_half))))
@@ -139,6 +141,8 @@ impl<'p, T: Item> Update<'p, T> {
         let [left, right] = [left, right].map(|child| follow(&child.link, self.paging.as_deref()));
         if left.entry_count() + right.entry_count() > entries_max
             || heap_bytes(left.items()) + heap_bytes(right.items()) > LEAF_HEAP_BYTES_MAX
+            || left.entry_count() + right.entry_count() > BRANCH_CHILDREN_MIN / 2
+                && key_bytes(left.children()) + key_bytes(right.children()) > LEAF_HEAP_BYTES_MAX
         {
             return;
         }

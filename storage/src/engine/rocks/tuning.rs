@@ -98,8 +98,8 @@ impl Tuning {
         }
     }
 
-    /// Selects when level 0 of the rows is compacted. See [`read_mode`](super::read_mode).
-    pub(super) fn apply_read_mode(db: &DB, do_reads_dominate: bool) -> Result<(), rocksdb::Error> {
+    /// Selects when level 0 of the rows is compacted. See [`read_write_mix`](super::read_write_mix).
+    pub(super) fn apply_read_write_mix(db: &DB, do_reads_dominate: bool) -> Result<(), rocksdb::Error> {
         let file_count = if do_reads_dominate { 1 } else { LEVEL0_FILE_LIMITS[0] };
         db.set_options(&[("level0_file_num_compaction_trigger", &file_count.to_string())])
     }

@@ -11,6 +11,15 @@ use crate::random::{Random, mix};
 use crate::transactions::TransactionSettings;
 
 impl RunPlan {
+    /// Whether some transactions rewrite whole collections, in small chunks. In a sloppy quorum, that would discard
+    /// concurrent additions. Its duration follows the size of the collection, so it has no latency bound.
+    pub(crate) fn has_bulk_writes(&self) -> bool {
+        let allows = |settings: TransactionSettings| {
+            settings.quorum_mode == QuorumMode::Strict && !settings.has_latency_bound
+        };
+        self.seed % 2 == 1 && self.transactions.is_some_and(allows)
+    }
+
     /// The plan of a run with transactions. Half of these runs combine many faults with STRICT quorums.
     pub(crate) fn for_transactions(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));

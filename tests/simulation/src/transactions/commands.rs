@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::outcome::Outcome;
-use gyre_commands::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition};
+use gyre_commands::rmw::{BulkWrite, ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition};
 use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, execute};
 use gyre_executor::{Attempt, AttemptHost, Transaction};
 use gyre_protocol::{MemoryBudget, OwnedArgs, Reply};
-use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis};
+use gyre_storage::{ElementId, KeyRef, Projection, Record, SpillSpace, UnixMillis};
 
 use super::program::{integer_in, parse_command};
 
@@ -130,6 +130,10 @@ impl<H: AttemptHost> Keyspace for AttemptKeyspace<'_, H> {
         self.rmw(db, key, &value.map_or(Rmw::Delete, set)).await.map(drop)
     }
 
+    async fn write_bulk(&self, db: u8, key: &[u8], write: BulkWrite) -> Result<(), CommandError> {
+        Ok(self.attempt.write_bulk(self.host, KeyRef::new(db, key), write).await?)
+    }
+
     async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         match self.attempt.rmw(self.host, KeyRef::new(db, key), rmw).await {
             Outcome::RmwDone(reply) => Ok(reply),
@@ -165,6 +169,10 @@ impl<H: AttemptHost> Environment for AttemptKeyspace<'_, H> {
 
     fn memory_budget(&self) -> &Arc<MemoryBudget> {
         &self.memory_budget
+    }
+
+    fn spill_space(&self) -> &SpillSpace {
+        self.host.store().spill_space()
     }
 
     fn is_in_transaction(&self) -> bool {

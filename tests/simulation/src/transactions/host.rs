@@ -237,6 +237,11 @@ impl AttemptHost for SimHost {
         self.sleep(TICK)
     }
 
+    async fn run_on_disk_thread(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+        self.sleep(TICK).await;
+    }
+
     fn charge_read(&self, _: &Executed, _: KeyRef<'_>, _: &Record) -> Result<(), Reply> {
         Ok(())
     }

@@ -200,10 +200,21 @@ impl Program {
         }
     }
 
-    /// The program's [commands](Program::commands) as a transaction.
-    pub(super) fn transaction(self, id: u64) -> Transaction {
+    /// The program's [commands](Program::commands) as a transaction. If `has_bulk_writes`, some transfers also
+    /// overwrite their ledgers with a copy, before or after they add to them.
+    pub(super) fn transaction(self, id: u64, has_bulk_writes: bool) -> Transaction {
+        let mut lines = self.commands(id);
+        if let (Program::Transfer { from, to, .. }, true, variant @ 0..2) = (self, has_bulk_writes, id % 8) {
+            for account in [from, to].into_iter().filter(|account| is_ledger_a_set(*account)) {
+                let ledger = key_name(FIRST_LEDGER + account);
+                lines.insert(
+                    if variant == 0 { 1 } else { lines.len() },
+                    format!("SUNIONSTORE {ledger} {ledger}"),
+                );
+            }
+        }
         let mut transaction = Transaction::default();
-        for (command, args) in self.commands(id).iter().map(|line| parse_command(line)) {
+        for (command, args) in lines.iter().map(|line| parse_command(line)) {
             transaction.push(command, args);
         }
         transaction.is_exec = !matches!(

@@ -44,7 +44,7 @@ pub(super) struct RowRequests {
 
 impl RowRequests {
     /// Registers a request, and returns its round number. A round number is a single byte, so the numbers
-    /// wrap around after about 250 requests.
+    /// wrap around after about 220 requests.
     fn register_request(&mut self) -> u8 {
         self.latest_round = self.latest_round.wrapping_add(1).max(FIRST_ROWS_ROUND);
         *self.outstanding.entry(self.latest_round).or_default() += 1;
@@ -96,7 +96,7 @@ impl CommitOp {
             self.written_parts().filter(|(_, progress)| progress.replicas.index_of(local_node).is_some())
         {
             for index in (0..replicas.len()).filter(|&index| replicas.is_absent(index)) {
-                cx.shell.store_hint(replicas.owner(index), part.key(), part.rows.newest_version());
+                cx.shell.store_hint(replicas.owner(index), part.key(), part.oldest_version());
             }
         }
         self.advance(cx)
@@ -144,6 +144,11 @@ impl CommitOp {
             else {
                 continue;
             };
+            if part.bulk.is_some() {
+                // The node receives these rows through hinted handoff.
+                progress.write_quorum.fail(index);
+                continue;
+            }
             let key = part.key();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
             if cx.is_self(node) {
@@ -159,7 +164,7 @@ impl CommitOp {
                 }
             }
             if progress.replicas.is_fallback(index) {
-                cx.store_hint_on(node, progress.replicas.owner(index), part.rows.newest_version());
+                cx.store_hint_on(node, progress.replicas.owner(index), part.oldest_version());
             }
         }
     }
@@ -194,8 +199,9 @@ impl CommitOp {
     /// result of another Paxos request. Also cancels the prepare requests that are still unanswered after
     /// [`STRAGGLER_TIMEOUT`], and sends the rows to those participants instead.
     pub(super) fn handle_stragglers(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
-        let is_past_straggler_timeout =
-            cx.now.mono >= decided_at.max(self.earliest_deadline) + STRAGGLER_TIMEOUT;
+        // A participant that has staged a bulk write is worth waiting for, because repairing it costs much more.
+        let is_past_straggler_timeout = self.staging.is_none()
+            && cx.now.mono >= decided_at.max(self.earliest_deadline) + STRAGGLER_TIMEOUT;
         for (node, state) in self.participants.clone() {
             match state {
                 ParticipantState::Preparing if is_past_straggler_timeout => {
@@ -262,8 +268,9 @@ impl CommitOp {
     /// may be paused rather than dead. Without this message, it would keep the keys locked after it resumes,
     /// until it times out and recovers the transaction itself.
     fn notify_unreachable(&self, cx: &mut Context<'_>) {
-        let unreachable =
-            self.participants.iter().filter(|(_, state)| **state == ParticipantState::Unreachable);
+        let unreachable = self.participants.iter().filter(|(_, state)| {
+            matches!(state, ParticipantState::Unreachable | ParticipantState::Preparing)
+        });
         for (&node, _) in unreachable {
             let message = if self.prepared_at_proposal.contains(&node) {
                 let (request, step) = (cx.op.request(DECIDE_ROUND), PaxosRequest::Decide(Decision::Commit));
@@ -284,11 +291,12 @@ impl CommitOp {
             }
             let has_local_rows =
                 replicas.index_of(local_node).is_some_and(|index| write_quorum.has_acked(index));
-            let missed_version = part.rows.newest_version();
+            let missed_version = part.oldest_version();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, part.key());
             for index in 0..replicas.len() {
-                let has_rows_or_hint =
-                    write_quorum.has_acked(index) || has_local_rows && replicas.is_absent(index);
+                // The earlier hint of a bulk write may have been replayed before the last chunk was applied.
+                let has_rows_or_hint = write_quorum.has_acked(index)
+                    || has_local_rows && replicas.is_absent(index) && part.bulk.is_none();
                 let holders =
                     replicas.iter().filter(|&(index, _)| write_quorum.has_acked(index)).map(|(_, node)| node);
                 let mut holders = has_local_rows.then_some(local_node).into_iter().chain(holders);

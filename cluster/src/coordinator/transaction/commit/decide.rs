@@ -28,6 +28,14 @@ impl CommitOp {
         if !self.has_fresh_reads && self.may_have_missed_rows(cx) {
             return self.report_insufficient_reads(cx);
         }
+        if self.staging.is_none() && self.has_bulk_writes() {
+            return self.begin_staging(cx);
+        }
+        if let Some(staging) = &self.staging {
+            let local_node = cx.env.config.node;
+            self.is_abstaining |= staging.failed_nodes.contains(&local_node)
+                || !cx.env.claim_staged_chunks(cx.now.mono, self.id, self.parts_of(local_node));
+        }
         self.phase = Phase::Preparing;
         for KeyProgress { replicas, participant_mask, .. } in &self.key_progress {
             for index in (0..replicas.len()).filter(|&index| participant_mask & bit(index) != 0) {
@@ -106,6 +114,8 @@ impl CommitOp {
                 } else {
                     ResponseBody::Prepared
                 })
+            } else if self.staging.as_ref().is_some_and(|staging| staging.failed_nodes.contains(&node)) {
+                Some(ResponseBody::Failed(Reason::Declined))
             } else {
                 let has_all_keys =
                     self.key_progress.iter().all(|progress| progress.participant_index(node).is_some());
@@ -393,10 +403,9 @@ impl CommitOp {
         if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == local_node) {
             proposer.on_reply(index, own_vote);
         }
-        let (request, step) = (
-            cx.op.request(VOTE_ROUND),
-            PaxosRequest::AcceptCommit { is_decisive: proposer.is_one_vote_short() },
-        );
+        // A decisive voter replies only after it has applied the rows, which takes long for a bulk write.
+        let is_decisive = proposer.is_one_vote_short() && self.staging.is_none();
+        let (request, step) = (cx.op.request(VOTE_ROUND), PaxosRequest::AcceptCommit { is_decisive });
         let message = Message::Paxos { request, transaction: self.id, step, members: None };
         for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != local_node) {
             if self.participants.get(&node) == Some(&ParticipantState::Prepared) && cx.send(node, &message) {

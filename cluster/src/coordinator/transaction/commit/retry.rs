@@ -61,6 +61,11 @@ impl CommitOp {
     /// on their first retry anyway.
     pub(super) fn report_conflict(&mut self, cx: &mut Context<'_>, needs_fresh_reads: bool) -> Action {
         cx.env.statistics.conflict_retries += 1;
+        if self.has_bulk_writes() {
+            // The next attempt takes too long for any weaker claim to help.
+            self.retry.has_conflicted = true;
+            self.retry.priority.skip_to_pause();
+        }
         if std::mem::replace(&mut self.retry.has_conflicted, true) {
             self.retry.priority.failure_count += u32::from(!self.has_yielded);
             if self.retry.priority.failure_count <= FAILURES_WITH_PRIORITY_MAX {

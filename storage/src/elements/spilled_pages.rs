@@ -1,0 +1,83 @@
+//! Moves the modified nodes of a tree to a [spill file](crate::spill). A transaction can thus modify its private copy
+//! of a collection in bounded memory.
+
+use std::sync::Arc;
+
+use quick_cache::sync::Cache;
+
+use super::page::{Page, PageId, PageSink, PageSource};
+use super::sequence::{NODE_ENTRIES_MAX, PagedTree, WrittenNodes};
+use crate::error::StorageError;
+use crate::spill::{SpillFile, SpillSpace};
+use crate::wire::Malformed;
+
+/// The number of a spilled page is this plus its offset, and so exceeds the numbers of the pages that it refers to.
+const FIRST_PAGE_NUMBER: u64 = 1 << 62;
+const CACHED_BRANCHES_MAX: usize = 64;
+
+#[derive(Debug)]
+struct SpilledPages {
+    file: Arc<SpillFile>,
+    /// Provides the pages that the tree had before.
+    base: Option<Arc<dyn PageSource>>,
+    branches: Cache<PageId, Page>,
+}
+
+impl SpilledPages {
+    fn base_for(&self, id: PageId) -> Option<&Arc<dyn PageSource>> {
+        self.base.as_ref().filter(|_| id.number() < FIRST_PAGE_NUMBER)
+    }
+}
+
+impl PageSource for SpilledPages {
+    fn cached(&self, id: PageId) -> Option<Page> {
+        self.base_for(id).map_or_else(|| self.branches.get(&id), |base| base.cached(id))
+    }
+
+    fn read(
+        &self,
+        id: PageId,
+        decode: &dyn Fn(&[u8]) -> Result<Page, Malformed>,
+    ) -> Result<Page, StorageError> {
+        if let Some(base) = self.base_for(id) {
+            return base.read(id, decode);
+        }
+        let bytes = self.file.read(&mut (id.number() - FIRST_PAGE_NUMBER))?;
+        let page = decode(&bytes).map_err(|_| StorageError::corrupt("malformed page in a temporary file"))?;
+        if !id.is_leaf() {
+            self.branches.insert(id, page.clone());
+        }
+        Ok(page)
+    }
+
+    fn entries_max(&self) -> usize {
+        self.base.as_ref().map_or(NODE_ENTRIES_MAX, |base| base.entries_max())
+    }
+
+    fn spill_sink(&self) -> Option<Box<dyn PageSink + '_>> {
+        Some(Box::new(&*self.file))
+    }
+}
+
+impl PageSink for &SpillFile {
+    fn write(&mut self, _: Page, is_leaf: bool, bytes: &[u8]) -> Result<PageId, StorageError> {
+        Ok(PageId::new(FIRST_PAGE_NUMBER + self.append(bytes)?, is_leaf))
+    }
+}
+
+/// Frees all resident nodes of `tree` but the root.
+pub(super) fn spill(tree: &mut dyn PagedTree, space: &SpillSpace) -> Result<(), StorageError> {
+    let source: Arc<dyn PageSource> = match tree.source().cloned() {
+        Some(source) if source.spill_sink().is_some() => source,
+        base => Arc::new(SpilledPages {
+            file: space.create_file()?,
+            base,
+            branches: Cache::new(CACHED_BRANCHES_MAX),
+        }),
+    };
+    let (mut sink, mut written) =
+        (source.spill_sink().expect("the source is a spill file"), WrittenNodes::default());
+    tree.write_back(&mut *sink, &mut written, &mut Vec::new(), &mut Vec::new())?;
+    tree.release(&written, &source);
+    Ok(())
+}
