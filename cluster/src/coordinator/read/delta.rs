@@ -84,6 +84,8 @@ impl ReadRound {
         (self.is_paged_on_peer, self.phase, self.round) =
             (true, ReadPhase::GatherReplies, self.round.wrapping_add(1));
         (self.first_merge, self.last_read_mask) = (None, 0);
+        // Later retries wait for a timer, and none has been set since the read began to fetch.
+        cx.poll_soon();
         self.discard_replies(self.mask(|reply| !matches!(reply, ReplicaReply::Failed)));
         if let Some(local) = self.replicas.owner_index_of(cx.env.config.node) {
             self.request_from(cx, local);
