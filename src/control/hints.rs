@@ -15,8 +15,12 @@ use crate::worker::disk::blocking;
 pub(super) async fn replay(worker: Rc<Worker>, target: NodeId, hints: Vec<Hint>) {
     let with_role = |hint: Hint| (worker.inspect(|core| core.is_replica_of(hint.key())), hint);
     let (hints, store) = (Vec::from_iter(hints.into_iter().map(with_role)), Arc::clone(&worker.node().store));
-    let prepare = move |(is_replica, hint)| (prepare_replay(&store, target, &hint, is_replica), hint);
-    let prepared: Vec<_> = blocking(move || hints.into_iter().map(prepare).collect()).await;
+    let prepared: Vec<_> = blocking(move || {
+        store.read_ahead(hints.iter().map(|(_, hint)| hint.key()));
+        let prepare = |(is_replica, hint)| (prepare_replay(&store, target, &hint, is_replica), hint);
+        hints.into_iter().map(prepare).collect()
+    })
+    .await;
     let start = |(missed_since, hint): (Option<Hlc>, Hint)| {
         let send = |since| {
             worker.execute(|core, shell, now, tag| core.replay(shell, now, tag, (target, since), hint.key()))

@@ -289,7 +289,7 @@ impl<'de> Deserialize<'de> for WorkOutput {
 
 impl Serialize for KeyRecord {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        (self.db, Bytes(&self.key), Bytes(self.record.encoded())).serialize(output)
+        (self.key().db, Bytes(self.key().key), Bytes(self.record.encoded())).serialize(output)
     }
 }
 
@@ -297,7 +297,7 @@ impl<'de> Deserialize<'de> for KeyRecord {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<KeyRecord, D::Error> {
         let (db, key, record) = <(u8, &[u8], &[u8])>::deserialize(input)?;
         let record = Record::decode(record).map_err(|_| Error::custom(Malformed))?;
-        Ok(KeyRecord { db, key: key.to_vec(), record })
+        Ok(KeyRecord::new(db, key, record))
     }
 }
 

@@ -32,7 +32,7 @@ impl ReplicaStore for Store {
     }
 
     fn store_rows(&self, rows: &[Row<'_>]) -> Result<(), StorageError> {
-        let mut batch = self.batch();
+        let mut batch = self.batch().without_caching();
         self.push_in_batches(&mut batch, rows.iter().copied())?;
         self.commit(&mut batch)
     }

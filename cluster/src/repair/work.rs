@@ -8,13 +8,14 @@
 
 use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, ChangeWindow, ElementId, ElementsPage, Hlc, KeyRef, Record, Row, SLOTS, Slot,
-    SlotRange, SlotSet, StorageError, Store, Version,
+    Body, BucketDiff, BucketDigests, Cell, ChangeWindow, ElementId, ElementsPage, Hlc, KeyRef, Record, Row,
+    SLOTS, Slot, SlotRange, SlotSet, StorageError, Store, Version,
 };
 use serde::{Deserialize, Serialize};
 
 use super::replica::ReplicaStore;
-use super::scope::{Comparison, ComparisonBounds};
+use super::scope::{Comparison, ComparisonBounds, IN_FLIGHT_MS};
+use crate::key::KeyBuf;
 
 /// Maximum number of ranges that one step splits into subranges (see [`Split`]).
 pub(super) const SPLITS_MAX: usize = 128;
@@ -28,8 +29,8 @@ pub(super) const LISTED_KEYS_MAX: usize = 512;
 /// Hard limit on the number of keys accepted in a peer's list. It is far above the soft limit, because many
 /// keys can share a prefix if a client has deliberately chosen names whose hashes collide.
 pub(super) const KEYS_ACCEPTED_MAX: usize = 64 * LISTED_KEYS_MAX;
-/// Maximum number of records sent in one step.
-pub(super) const RECORDS_MAX: usize = 256;
+/// Maximum number of records sent in one step. One scan of the listed ranges can then fetch all their keys.
+pub(super) const RECORDS_MAX: usize = LISTED_KEYS_MAX;
 /// Maximum number of slots marked for repair in one step.
 pub(super) const MARKS_MAX: usize = 1_024;
 /// Soft limit on the total size of the records in one step, in bytes. A record that is larger than this limit
@@ -135,16 +136,19 @@ pub struct ElementsRequest {
 /// A key with its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRecord {
-    pub db: u8,
-    pub key: Vec<u8>,
+    key: KeyBuf,
     /// The newest row of each of the key's cells.
     pub record: Record,
 }
 
 impl KeyRecord {
+    pub(super) fn new(db: u8, name: &[u8], record: Record) -> KeyRecord {
+        KeyRecord { key: KeyBuf::of(KeyRef::new(db, name)), record }
+    }
+
     /// The database number and name of the key, as a [`KeyRef`].
     pub fn key(&self) -> KeyRef<'_> {
-        KeyRef::new(self.db, &self.key)
+        self.key.key()
     }
 
     /// A request for exactly this key.
@@ -155,7 +159,7 @@ impl KeyRecord {
 
     /// Size of the key and the record, in bytes.
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.record.bytes()
+        self.key().key.len() + self.record.bytes()
     }
 }
 
@@ -336,7 +340,7 @@ fn read_elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput,
         request.from,
         ELEMENTS_BYTES_MAX,
     )?;
-    Ok(WorkOutput::Elements { entry: Some(KeyRecord { db, key, record }), next })
+    Ok(WorkOutput::Elements { entry: Some(KeyRecord::new(db, &key, record)), next })
 }
 
 fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageError> {
@@ -349,7 +353,7 @@ fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageEr
             });
         }
         let page = store.records_of(request.range, &request.hashes, bytes_left)?;
-        let records = page.entries.into_iter().map(|(db, key, record)| KeyRecord { db, key, record });
+        let records = page.entries.into_iter().map(|(db, key, record)| KeyRecord::new(db, &key, record));
         // If two keys have the same hash, both are returned.
         for entry in records.take(RECORDS_MAX - entries.len().min(RECORDS_MAX)) {
             bytes_left = bytes_left.saturating_sub(entry.bytes());
@@ -368,18 +372,31 @@ fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, S
     // If a key holds a large collection that is not in memory, its local elements are not read. The merge
     // then assumes that this node lacks all elements in the received record, and that the sender lacks all
     // local elements.
-    let read = |entry: &KeyRecord| store.inner().read_for_repair(entry.key());
-    let local: Vec<(Record, bool)> = entries.iter().map(read).collect::<Result<_, StorageError>>()?;
+    let keys: Vec<KeyRef<'_>> = entries.iter().map(KeyRecord::key).collect();
+    let local = store.inner().read_all_for_repair(&keys)?;
     let mut rows: Vec<Row<'_>> = Vec::new();
-    let mut indexes_with_extra_rows = Vec::new();
-    for ((index, entry), (local, is_whole)) in (0..).zip(entries).zip(&local) {
-        rows.extend(entry.record.rows_missing_in(local, entry.key()));
-        if !is_whole || local.rows_missing_in(&entry.record, entry.key()).next().is_some() {
+    let (mut indexes_with_extra_rows, mut marks) = (Vec::new(), Vec::new());
+    let late_before = store.inner().latest_comparison_start().millis().saturating_sub(IN_FLIGHT_MS);
+    for (((index, entry), key), (local, is_whole)) in (0..).zip(entries).zip(keys).zip(&local) {
+        let mut has_late_element = false;
+        rows.extend(entry.record.rows_missing_in(local, key).inspect(|row| {
+            has_late_element |= matches!((row.cell, row.body), (Cell::Element { .. }, Body::Value(_)))
+                && row.version.hlc.millis() < late_before;
+        }));
+        // Digests omit the tombstones of elements. A third replica with a tombstone for this element has therefore
+        // looked equal to this one, and must be compared again.
+        if has_late_element && local.elements().is_some() {
+            marks.push((key.slot(), entry.record.newest_version().hlc));
+        }
+        if !is_whole || local.rows_missing_in(&entry.record, key).next().is_some() {
             indexes_with_extra_rows.push(index);
         }
     }
     if !rows.is_empty() {
         store.store_rows(&rows)?;
+    }
+    if !marks.is_empty() {
+        store.inner().mark_for_repair(&marks)?;
     }
     Ok(indexes_with_extra_rows)
 }

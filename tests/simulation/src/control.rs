@@ -161,6 +161,9 @@ impl Node {
                 self.schedule_at(env, env.queue.now() + duration, payload);
             }
             ControlEffect::ReplayHints { target, hints } => {
+                if let Some(process) = &self.process {
+                    process.store.read_ahead(hints.iter().map(Hint::key));
+                }
                 for hint in &hints {
                     self.replay_hint(env, target, hint);
                 }

@@ -141,3 +141,29 @@ fn the_retry_of_a_full_repair_keeps_the_digests_that_the_failed_session_computed
     world.run_for(MINUTE);
     assert_eq!(hashed_keys(&world) - hashed_before, 10_000);
 }
+
+/// Digests omit the tombstones of elements, so the replica that has neither row looks equal to the one with the
+/// tombstone, until the third replica sends it the element.
+#[test]
+fn one_repair_removes_an_element_whose_tombstone_is_on_a_single_replica() {
+    let mut world = World::new(3, 3);
+    world.run_for(MINUTE);
+    for (index, (adder, remover)) in
+        [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)].repeat(10).into_iter().enumerate()
+    {
+        let key = format!("set-{index}");
+        (1..=3).for_each(|node| world.node(node).put_members(&key, 0..1, true, version(1_000, 1)));
+        world.node(adder).put_members(&key, 1..2, true, version(2_000, 1));
+        world.node(remover).put_members(&key, 1..2, false, version(3_000, 1));
+    }
+    repair(&mut world);
+    world.run_for(MINUTE);
+    for (index, node) in (0..60).flat_map(|index| [1, 2, 3].map(|node| (index, node))) {
+        let record = world.node(node).read(&format!("set-{index}"));
+        assert_eq!(
+            record.elements().unwrap().len(gyre_storage::ElementKind::Set),
+            1,
+            "set {index}, node {node}"
+        );
+    }
+}

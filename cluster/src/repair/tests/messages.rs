@@ -29,7 +29,7 @@ fn key_record() -> impl Strategy<Value = KeyRecord> {
     let value = prop::option::of(bytes());
     (any::<u8>(), bytes(), version(), value).prop_map(|(db, key, version, value)| {
         let record = Record::from_register(version, None, value.as_deref());
-        KeyRecord { db, key, record }
+        KeyRecord::new(db, &key, record)
     })
 }
 
@@ -185,9 +185,9 @@ fn oversized_or_invalid_requests_are_rejected() {
         RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 0 }], None),
         RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 1 }; 129], None),
         RepairWork::Keys(vec![whole_ring; 129]),
-        RepairWork::Fetch(vec![KeyRequest::new(whole_ring, (0..257).collect())]),
+        RepairWork::Fetch(vec![KeyRequest::new(whole_ring, (0..513).collect())]),
         RepairWork::Fetch(vec![KeyRequest::new(whole_ring, vec![2, 1])]),
-        RepairWork::Merge(vec![KeyRecord { db: 0, key: Vec::new(), record: Record::ABSENT }; 257]),
+        RepairWork::Merge(vec![KeyRecord::new(0, b"", Record::ABSENT); 513]),
     ];
     for work in invalid_requests {
         let bytes = encoded(&RepairMessage::Request { id: 1, work });
