@@ -23,11 +23,13 @@
 use std::time::Duration;
 
 use gyre_storage::tree::PrefixRange;
-use gyre_storage::{Hlc, Slot, SlotRange, is_same_process};
+use gyre_storage::{BucketDiff, ElementId, Hlc, Slot, SlotRange, is_same_process};
 
-use super::compare::split_at_page_end;
+use super::compare::{Difference, difference, split_at_page_end};
 use super::transfer::{TransferQueue, remaining_requests};
-use super::work::{KeyRecord, KeyRequest, LISTED_RANGES_MAX, RepairWork, WorkOutput, count_rows};
+use super::work::{
+    ElementsRequest, KeyRecord, KeyRequest, LISTED_RANGES_MAX, RepairWork, WorkOutput, count_rows,
+};
 use super::{Repair, RepairEffect, Requester, WorkId};
 use crate::actor::has_own_cell;
 use crate::node::NodeId;
@@ -52,6 +54,8 @@ enum HandoffStep {
     LoadRecords {
         requests: Vec<KeyRequest>,
     },
+    /// Reading a page of a large collection from the local store.
+    LoadElements(ElementsRequest),
     /// Sending the records to the replica at `replica_index`.
     SendRecords {
         entries: Vec<KeyRecord>,
@@ -73,6 +77,11 @@ pub(super) struct OrphanHandoff {
     unlisted_ranges: Vec<PrefixRange>,
     /// The listed keys whose records have not been read yet.
     unread_keys: TransferQueue,
+    /// The next page of each listed large collection.
+    unread_pages: Vec<ElementsRequest>,
+    /// Whether the records that are being sent are whole. A collection of several pages is left for
+    /// [tombstone GC](crate::tombstone_gc) to delete.
+    are_records_whole: bool,
     step: HandoffStep,
     /// The request ID of the outstanding step.
     step_id: u64,
@@ -128,6 +137,8 @@ impl Repair {
             slots,
             replicas,
             unread_keys: TransferQueue::default(),
+            unread_pages: Vec::new(),
+            are_records_whole: true,
             step: HandoffStep::Idle,
             step_id: 0,
             awaited_peer: None,
@@ -148,6 +159,11 @@ impl Repair {
             self.rate_limiter.charge_records(requests.iter().map(|request| request.hashes.len()).sum());
             handoff.step = HandoffStep::LoadRecords { requests: requests.clone() };
             return self.start_handoff_step(now, None, RepairWork::Fetch(requests), effects);
+        }
+        if let Some(request) = handoff.unread_pages.pop() {
+            self.rate_limiter.charge_records(1);
+            handoff.step = HandoffStep::LoadElements(request.clone());
+            return self.start_handoff_step(now, None, RepairWork::Elements(request), effects);
         }
         if !handoff.unlisted_ranges.is_empty() {
             let ranges = std::mem::take(&mut handoff.unlisted_ranges);
@@ -205,13 +221,25 @@ impl Repair {
             (HandoffStep::ListKeys { ranges }, Some(WorkOutput::Keys { lists, next })) => {
                 let (covered, remaining_ranges) = split_at_page_end(&ranges, next);
                 handoff.unlisted_ranges = remaining_ranges;
-                let request = |(range, list): (PrefixRange, Vec<super::KeyEntry>)| {
-                    KeyRequest::new(range, list.into_iter().map(|entry| entry.hash).collect())
+                let Difference { to_push, large_keys, .. } =
+                    difference(&covered, &lists, &vec![Vec::new(); lists.len()]);
+                let first_page = |key| ElementsRequest {
+                    key,
+                    differing_buckets: BucketDiff::all(),
+                    from: ElementId::FIRST,
                 };
-                let requests = covered.into_iter().zip(lists).map(request);
-                handoff.unread_keys.add(requests.filter(|request| !request.hashes.is_empty()));
+                handoff.unread_keys.add(to_push);
+                handoff.unread_pages.extend(large_keys.into_iter().map(first_page));
+            }
+            (HandoffStep::LoadElements(request), Some(WorkOutput::Elements { entry, next })) => {
+                handoff.are_records_whole = request.from == ElementId::FIRST && next.is_none();
+                handoff.unread_pages.extend(next.map(|from| ElementsRequest { from, ..request }));
+                if let Some(entry) = entry {
+                    self.send_to_replica(now, vec![entry], 0, effects);
+                }
             }
             (HandoffStep::LoadRecords { requests }, Some(WorkOutput::Records { entries, next })) => {
+                handoff.are_records_whole = true;
                 handoff.unread_keys.requeue(remaining_requests(&requests, next, &entries), false);
                 if !entries.is_empty() {
                     self.send_to_replica(now, entries, 0, effects);
@@ -243,7 +271,7 @@ impl Repair {
             let is_own_actor = |actor| is_same_process(actor, self.config.actor);
             let deletable_records: Vec<KeyRecord> =
                 entries.into_iter().filter(|entry| !has_own_cell(&entry.record, is_own_actor)).collect();
-            if !deletable_records.is_empty() {
+            if handoff.are_records_whole && !deletable_records.is_empty() {
                 effects.push(RepairEffect::DeleteRecords(deletable_records));
             }
             return;

@@ -10,24 +10,17 @@
 //! - *Orphaned rows* belong to a slot of which the node is not a replica, and have neither a hint nor a
 //!   repair mark.
 //!
-//! Orphaned rows exist for one of two reasons. Either an earlier attempt to delete them failed, in which case
+//! Orphaned rows exist for one of two reasons. Either they were not deleted after their handoff, in which case
 //! [`compute_floor`] deletes them. Or they were kept on purpose, because the key has a counter cell or
 //! sibling cell of the node's current [`Actor`], and the node needs that cell to compute its next write to
 //! the key. In that case `compute_floor` switches the node to a new actor ID. The node then no longer needs
 //! the cell, and the next call of `compute_floor` can delete the rows.
 
-use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Slot, StorageError, Store};
+use gyre_storage::{Hlc, Record, SLOTS, Slot, SlotRange, StorageError, Store};
 
 use crate::actor::{Actor, has_own_cell};
 use crate::node::NodeId;
 use crate::ring::Ring;
-
-/// The scan for orphaned rows reads at most this many keys, and this many bytes, at a time.
-const PAGE_KEYS: usize = 256;
-const PAGE_BYTES: usize = 256 << 10;
-/// [`Store::scan`] takes a range of 32-bit ring positions. A position consists of the slot number, followed
-/// by this many bits of the key's hash.
-const SLOT_SHIFT: u32 = 18;
 
 /// The node whose retention floor is computed, and its actor ID.
 #[derive(Clone, Debug)]
@@ -69,7 +62,8 @@ pub fn compute_floor(
             .find(|&later_slot| is_non_replica_slot(later_slot) != is_non_replica_slot(slot))
             .unwrap_or(SLOTS);
         if is_non_replica_slot(slot) {
-            oldest_timestamp = oldest_timestamp.min(delete_orphaned_rows(store, slot..end, &mut may_delete)?);
+            let range = SlotRange { first: slot, last: end - 1 }.prefixes();
+            oldest_timestamp = oldest_timestamp.min(store.delete_orphaned_rows(range, &mut may_delete)?);
         }
         slot = end;
     }
@@ -77,30 +71,4 @@ pub fn compute_floor(
         local.actor.rotate();
     }
     Ok(oldest_timestamp)
-}
-
-/// Deletes each record in `slots` for which `may_delete` returns `true`, unless a hint names its key. Returns
-/// the timestamp of the oldest remaining row.
-fn delete_orphaned_rows(
-    store: &Store,
-    slots: std::ops::Range<Slot>,
-    may_delete: &mut impl FnMut(&Record) -> bool,
-) -> Result<Hlc, StorageError> {
-    let (mut from, end) = (u64::from(slots.start) << SLOT_SHIFT, u64::from(slots.end) << SLOT_SHIFT);
-    let mut oldest_timestamp = Hlc(u64::MAX);
-    loop {
-        let page = store.scan(None, from, end, PAGE_KEYS, PAGE_BYTES, false)?;
-        for (db, name, record) in &page.entries {
-            let key = KeyRef::new(*db, name);
-            let is_deleted = may_delete(record) && store.delete_fallback_rows(key, record)?;
-            if !is_deleted {
-                oldest_timestamp =
-                    record.rows(key).map(|row| row.version.hlc).fold(oldest_timestamp, Hlc::min);
-            }
-        }
-        match page.next {
-            Some(next) => from = next,
-            None => return Ok(oldest_timestamp),
-        }
-    }
 }

@@ -8,6 +8,7 @@
 //! The simulated wall clock starts at 1,000,000 ms, so a time such as 1,060,000 is one minute into a test.
 
 mod incremental;
+mod large_orphans;
 mod liveness;
 mod messages;
 mod properties;
