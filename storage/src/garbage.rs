@@ -241,7 +241,16 @@ fn sample(
         // Garbage is often concentrated at one end of a key. The filter has now seen the key's watermarks.
         let offset_in_key = offset.saturating_sub(engine.disk_bytes(&first, key_prefix));
         let (start, end) = (cell_at(engine, key_prefix, offset_in_key), end_of(key_prefix));
-        let page = Page::read(engine, filter, &start, &end, IN_KEY_PAGE)?;
+        let mut page = Page::read(engine, filter, &start, &end, IN_KEY_PAGE)?;
+        let RowBytes { live, obsolete } = page.bytes;
+        let may_be_rounding =
+            obsolete == 0 && (live..3 * live).contains(&page.disk_bytes(engine, &start, &end));
+        if let Some(next) = page.next.as_ref().filter(|_| may_be_rounding) {
+            // Each file can add one block to the size on disk. A longer sample tells that error from garbage.
+            let rest = Page::read(engine, filter, next, &end, PAGE)?;
+            page.bytes += rest.bytes;
+            page.next = rest.next;
+        }
         return Ok((page.bytes, page.disk_bytes(engine, &start, &end)));
     }
     let (mut rows, mut disk_bytes) = (page.bytes, page.disk_bytes(engine, &start, &end));

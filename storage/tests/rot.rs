@@ -77,7 +77,7 @@ fn has_rows(table: &Path) -> bool {
 
 /// Flips one bit in every block of the SST file `table`.
 fn corrupt_every_block(table: &Path) {
-    (0..table.metadata().unwrap().len() / 4_000).for_each(|block| flip_bit(table, block * 4_000));
+    (0..table.metadata().unwrap().len() / 2_000).for_each(|block| flip_bit(table, block * 2_000));
 }
 
 fn flip_bit(file: &Path, offset: u64) {

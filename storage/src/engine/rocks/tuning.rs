@@ -50,7 +50,7 @@ const DELETIONS_TRIGGER: usize = 2_048;
 /// An SST file of pages or of the change index is compacted if at least this fraction of its entries are deletions.
 const DERIVED_DELETIONS_RATIO: f64 = 0.7;
 /// A read that misses the caches copies, verifies and decompresses one block.
-const BLOCK_BYTES: usize = 8 << 10;
+const BLOCK_BYTES: usize = 4 << 10;
 
 /// About the size of one page, so that a lookup decompresses little else.
 const POINT_LOOKUP_BLOCK_BYTES: usize = 2 << 10;
