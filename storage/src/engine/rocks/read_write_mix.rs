@@ -17,6 +17,7 @@ pub(super) struct ReadWriteMix {
     reads: AtomicU64,
     written_bytes: AtomicU64,
     do_reads_dominate: AtomicBool,
+    is_mode_chosen: AtomicBool,
 }
 
 impl ReadWriteMix {
@@ -28,12 +29,13 @@ impl ReadWriteMix {
         self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns to the initial state, in which writes dominate.
+    /// Returns to the initial state, in which no mode is chosen.
     pub(super) fn reset(&self) {
         self.do_reads_dominate.store(false, Ordering::Relaxed);
+        self.is_mode_chosen.store(false, Ordering::Relaxed);
     }
 
-    /// Returns whether reads dominate, if that has changed since the previous call.
+    /// Returns whether reads dominate, if that has been decided or has changed since the previous call.
     pub(super) fn take_change(&self) -> Option<bool> {
         let reads = self.reads.load(Ordering::Relaxed);
         let write_weight = self.written_bytes.load(Ordering::Relaxed) / WRITTEN_BYTES_PER_READ;
@@ -46,7 +48,8 @@ impl ReadWriteMix {
         // The hysteresis keeps a mix near the threshold from changing the mode all the time.
         let do_reads_dominate = reads >= if did_reads_dominate { write_weight / 2 } else { write_weight };
         self.do_reads_dominate.store(do_reads_dominate, Ordering::Relaxed);
-        (do_reads_dominate != did_reads_dominate).then_some(do_reads_dominate)
+        let is_first = !self.is_mode_chosen.swap(true, Ordering::Relaxed);
+        (is_first || do_reads_dominate != did_reads_dominate).then_some(do_reads_dominate)
     }
 }
 
@@ -64,6 +67,6 @@ mod tests {
         };
         let periods =
             [(10_000, 200_000), (6_000, 0), (6_000, 0), (10_000, 200_000), (0, 100), (10_000, 400_000)];
-        assert_eq!(periods.map(run), [None, None, Some(true), None, None, Some(false)]);
+        assert_eq!(periods.map(run), [Some(false), None, Some(true), None, None, Some(false)]);
     }
 }

@@ -117,6 +117,9 @@ impl Tuning {
         options.set_max_bytes_for_level_base(
             self.memtable_bytes as u64 * LEVEL0_FILE_LIMITS[0].unsigned_abs() as u64,
         );
+        // The flush at shutdown adds a small file, which must not make a restart rewrite level 0.
+        // `apply_read_write_mix` replaces this limit once the engine is in use.
+        options.set_level_zero_file_num_compaction_trigger(2 * LEVEL0_FILE_LIMITS[0]);
         options.set_target_file_size_base(self.memtable_bytes as u64);
         // The Bloom filters hold whole Redis keys. The position prefix would not be selective: all keys with the
         // same hash tag share 2^18 prefixes.
