@@ -5,13 +5,13 @@
 //! primary as a command name and arguments.
 
 use gyre_protocol::Reply;
-use gyre_storage::{ElementId, ElementKind};
+use gyre_storage::{ElementId, ElementKind, SpillSpace};
 
 use crate::args::is_keyword;
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::operation::{RmwReply, put_command};
-use crate::range_reply::RangeReply;
+use crate::range_reply::QueryReply;
 
 /// The handler of a command on a single collection. `args` are normally the arguments after the key.
 ///
@@ -41,33 +41,24 @@ impl CollectionCommand {
         Self { may_add_data: true, ..self }
     }
 
-    /// Runs the command, which must be read-only, on `view`. Does not build a long reply.
+    /// Runs the command, which must be read-only, on `view`. Keeps large intermediate results in `space`,
+    /// and does not build a long reply.
     ///
     /// # Errors
     /// The error of the command.
-    pub fn query(&self, mut view: KeyView, args: &[&[u8]]) -> Result<QueryReply, CommandError> {
+    pub fn query(
+        &self,
+        view: KeyView,
+        space: Option<&SpillSpace>,
+        args: &[&[u8]],
+    ) -> Result<QueryReply, CommandError> {
+        let mut view = match space {
+            Some(space) => view.offloaded(space),
+            None => view,
+        };
         view.defers_long_reply = true;
         let result = (self.run)(&mut view, args);
         view.long_reply.map_or(result.map(QueryReply::Whole), |reply| Ok(QueryReply::Long(reply)))
-    }
-}
-
-/// The reply of a read-only command on a collection.
-#[derive(Debug)]
-pub enum QueryReply {
-    Whole(Reply),
-    /// The reply has yet to be produced, because it may not fit in memory.
-    Long(Box<RangeReply>),
-}
-
-impl QueryReply {
-    /// Builds `reply`, unless it is long and was computed from a paged collection.
-    pub(crate) fn of(reply: RangeReply, is_paged: bool) -> QueryReply {
-        if is_paged && reply.is_long() {
-            QueryReply::Long(Box::new(reply))
-        } else {
-            QueryReply::Whole(reply.into_reply())
-        }
     }
 }
 

@@ -73,6 +73,11 @@ pub trait Environment {
         unreachable!("this environment cannot defer replies")
     }
 
+    /// Returns `reply`, or defers it if one of its items is deferred.
+    fn assemble_reply(&self, reply: Reply) -> Reply {
+        reply
+    }
+
     /// Whether the command is part of a transaction.
     fn is_in_transaction(&self) -> bool;
 
@@ -131,6 +136,20 @@ pub trait Environment {
     /// Runs a long computation, on another thread if possible.
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> LocalBoxFuture<'_, ()> {
         Box::pin(async { work() })
+    }
+}
+
+/// Completes one attempt of the blocking command `request`. An attempt that is too large runs again as a transaction.
+pub(crate) async fn finish_attempt(
+    cx: &dyn Environment,
+    request: &OwnedArgs,
+    result: Result<Option<Reply>, CommandError>,
+) -> Result<Option<Reply>, CommandError> {
+    match result {
+        Err(CommandError::NeedsOffload) if !cx.is_in_transaction() => {
+            Ok(Some(cx.run_as_transaction(request).await).filter(|reply| *reply != Reply::NullArray))
+        }
+        result => Ok(result?.map(|reply| cx.assemble_reply(reply))),
     }
 }
 

@@ -5,7 +5,7 @@
 //! only the score ranges of a few such cells: see [`geohash`](crate::geohash).
 
 use gyre_protocol::Reply;
-use gyre_storage::Element;
+use gyre_storage::{Element, Sorter};
 
 use crate::args::{is_keyword, parse_at_least, parse_double, parse_i64};
 use crate::collection::NameArgs;
@@ -163,7 +163,7 @@ fn geopos(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `GEOSEARCH key center shape [options]`, where `center` is `FROMMEMBER member` or `FROMLONLAT longitude
 /// latitude`, and `shape` is `BYRADIUS radius unit` or `BYBOX width height unit`.
 fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    Ok(run_geosearch(key, args, None)?.into_reply())
+    key.compute_reply(|key| Ok(run_geosearch(key, args, None)?.into_query_reply()))
 }
 
 /// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
@@ -187,7 +187,7 @@ fn run_geosearch(
 
 /// `GEORADIUS_RO key longitude latitude radius unit [options]`.
 fn georadius(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    Ok(search_from_point(key, args, false)?.into_reply())
+    key.compute_reply(|key| Ok(search_from_point(key, args, false)?.into_query_reply()))
 }
 
 /// Runs `GEORADIUS`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
@@ -205,7 +205,7 @@ fn search_from_point(key: &KeyView, args: &[&[u8]], may_store: bool) -> Result<M
 
 /// `GEORADIUSBYMEMBER_RO key member radius unit [options]`.
 fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    Ok(search_from_member(key, args, false)?.into_reply())
+    key.compute_reply(|key| Ok(search_from_member(key, args, false)?.into_query_reply()))
 }
 
 /// Runs `GEORADIUSBYMEMBER`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
@@ -375,24 +375,23 @@ impl Search {
         if self.accepts_any_matches && self.count.is_none() {
             return Err(CommandError::text("ERR the ANY argument requires COUNT argument"));
         }
-        let found = self.find(key).into_iter();
+        let found = self.find(key);
         Ok(match self.stored_scores {
-            None => MultiKeyResult::reply_only(Reply::Array(
-                found.map(|found| self.format_match(found)).collect(),
-            )),
-            Some(StoredScores::Positions) => {
-                store_as_sorted_set(key, found.map(|(member, _, _)| member.clone()))
-            }
+            None => MultiKeyResult::array(
+                key,
+                found.map(|(member, distance)| self.format_match(&member, distance)),
+            ),
+            Some(StoredScores::Positions) => store_as_sorted_set(key, found.map(|(member, _)| member)),
             Some(StoredScores::Distances) => {
-                store_as_sorted_set(key, found.map(|(member, _, distance)| with_score(member, distance)))
+                store_as_sorted_set(key, found.map(|(member, distance)| with_score(&member, distance)))
             }
         })
     }
 
-    /// The matching members, with their positions and their distances in the search's unit.
-    fn find<'a>(&self, key: &'a KeyView) -> Vec<(&'a Element, Point, f64)> {
+    /// The matching members, with their distances in the search's unit.
+    fn find<'a>(&self, key: &'a KeyView) -> Box<dyn Iterator<Item = (Element, f64)> + 'a> {
         let (Some(Center::At(center)), Some((shape, meters_per_unit))) = (self.center, self.shape) else {
-            return Vec::new();
+            return Box::new(std::iter::empty());
         };
         let count = self.count.unwrap_or(usize::MAX);
         let scan_limit = if self.accepts_any_matches { count } else { usize::MAX };
@@ -400,42 +399,57 @@ impl Search {
         // Like Redis, start with the geohash cell that contains the center. The order of the cells determines
         // which members `ANY` returns, and the order of an unsorted reply.
         cells.sort_by_key(|cell| cell.end <= center_cell.start || center_cell.end <= cell.start);
-        let mut matches: Vec<(&Element, Point, f64)> = cells
-            .into_iter()
-            .flat_map(|cell| {
-                let first = key.score_rank(|score, _| score < cell.start);
-                key.members_from_rank(first).take_while(move |member| member.score() < cell.end)
+        let members = cells.into_iter().flat_map(|cell| {
+            let first = key.score_rank(|score, _| score < cell.start);
+            key.elements()
+                .scan_by_score(first..key.len(KIND))
+                .take_while(move |member| member.score() < cell.end)
+        });
+        let matches = members
+            .filter_map(move |member| {
+                shape.distance(center, Point::from_score(member.score())).map(|meters| (member, meters))
             })
-            .filter_map(|member| {
-                let point = Point::from_score(member.score());
-                Some((member, point, shape.distance(center, point)?))
-            })
-            .take(scan_limit)
-            .collect();
+            .take(scan_limit);
+        let to_unit = move |(member, meters)| (member, meters / meters_per_unit);
         // `COUNT` without `ANY` returns the nearest members, so it implies `ASC` unless `DESC` was given.
         let implies_asc = self.count.is_some() && !self.accepts_any_matches;
-        if let Some(is_descending) = self.is_descending.or(implies_asc.then_some(false)) {
-            matches.sort_by(
-                |(_, _, one), (_, _, other)| {
-                    if is_descending { other.total_cmp(one) } else { one.total_cmp(other) }
-                },
-            );
+        match self.is_descending.or(implies_asc.then_some(false)) {
+            Some(is_descending) => {
+                Box::new(sort_by_distance(key, matches, is_descending).take(count).map(to_unit))
+            }
+            None => Box::new(matches.map(to_unit)),
         }
-        matches.truncate(count);
-        matches.iter_mut().for_each(|(_, _, distance)| *distance /= meters_per_unit);
-        matches
     }
 
-    fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> Reply {
+    fn format_match(&self, member: &Element, distance: f64) -> Reply {
         let name = Reply::bulk(member.name());
         let details = [
             self.with_distance.then(|| distance_reply(distance)),
             self.with_hash.then(|| Reply::Integer(truncate_to_u64(member.score()).cast_signed())),
-            self.with_coordinates.then(|| coordinates_reply(point)),
+            self.with_coordinates.then(|| coordinates_reply(Point::from_score(member.score()))),
         ];
         let details: Vec<Reply> = details.into_iter().flatten().collect();
         if details.is_empty() { name } else { Reply::Array([vec![name], details].concat()) }
     }
+}
+
+/// Sorts members by the distances that accompany them. The sort is stable, and spills to disk.
+fn sort_by_distance(
+    key: &KeyView,
+    matches: impl Iterator<Item = (Element, f64)>,
+    is_descending: bool,
+) -> impl Iterator<Item = (Element, f64)> {
+    // An item carries its distance in place of its version. Distances are not negative, so their bits have the same order.
+    let mask = if is_descending { u64::MAX } else { 0 };
+    let items = matches.map(move |(mut member, distance)| {
+        member.version.hlc.0 = distance.to_bits() ^ mask;
+        member
+    });
+    let sorter = Sorter::new(&key.spill_space(), |one, other| one.version.hlc.cmp(&other.version.hlc));
+    sorter.sort(items).map(move |member| {
+        let distance = f64::from_bits(member.version.hlc.0 ^ mask);
+        (member, distance)
+    })
 }
 
 /// The position of a member.

@@ -428,11 +428,6 @@ impl KeyView {
         self.put(ElementKind::SortedSet, name, &score::encode(score))
     }
 
-    /// Iterates over a sorted set in order of score and then name, starting at `index`.
-    pub fn members_from_rank(&self, index: usize) -> impl Iterator<Item = &Element> + Clone {
-        self.elements.with_changes().members_from_rank(index)
-    }
-
     /// Counts the members of a sorted set for which `is_before(score, name)` is true, by binary search. As
     /// with `slice::partition_point`, those members must precede all others in order of score and name. That
     /// must hold for any members, including those that this view has removed.

@@ -5,12 +5,13 @@ use futures_util::future::LocalBoxFuture;
 use gyre_protocol::Reply;
 use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
 
-use crate::collection::{CollectionCommand, DEFER, ElementAccess, QueryReply, SEED, single_result};
+use crate::collection::{CollectionCommand, DEFER, ElementAccess, SEED, single_result};
 use crate::environment::{Environment, offload, read_pages};
 use crate::error::{CommandError, CommandResult, Failure};
 use crate::footprint::Footprint;
 use crate::gather::gather;
 use crate::operation::{BulkWrite, Rmw, RmwReply, key_view, put_command};
+use crate::range_reply::QueryReply;
 
 /// A key and its value.
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
@@ -120,6 +121,8 @@ pub trait Keyspace: Environment + Sized {
                 })
                 .await
             }
+            // A transaction moves to a node that stores the collection, which can defer the reply.
+            Err(CommandError::LongReply) if !self.can_stream_reply() => Err(CommandError::NeedsOffload),
             Err(CommandError::LongReply) => Box::pin(self.stream_reply(command, key, args)).await,
             result => result,
         }
@@ -136,8 +139,9 @@ pub(crate) async fn query_primary(
     let commands = &mut Vec::new();
     if let ElementAccess::Random = command.elements {
         put_command(commands, SEED.name.as_bytes(), [&cx.random_seed().to_le_bytes()[..]].into_iter());
-    } else if matches!(command.elements, ElementAccess::Any)
-        && (cx.can_stream_reply() || cx.is_in_transaction())
+    }
+    if !matches!(command.elements, ElementAccess::Named(..))
+        && (cx.can_defer_reply() || cx.is_in_transaction())
     {
         put_command(commands, DEFER.name.as_bytes(), std::iter::empty());
     }
@@ -153,7 +157,10 @@ async fn query_record(
     args: &[&[u8]],
 ) -> CommandResult {
     let (now, seed) = (cx.now(), cx.random_seed());
-    match read_pages(cx, args, move |args| command.query(key_view(&record, now, seed), args)).await? {
+    let space = record.is_paged().then(|| cx.spill_space().clone());
+    match read_pages(cx, args, move |args| command.query(key_view(&record, now, seed), space.as_ref(), args))
+        .await?
+    {
         QueryReply::Long(_) if cx.can_stream_reply() => Err(CommandError::LongReply),
         reply => finish_reply(cx, reply).await,
     }
@@ -161,7 +168,10 @@ async fn query_record(
 
 /// Converts `reply` to the result of its command. Builds a long reply only if it cannot be deferred, and fits in the
 /// memory budget.
-pub(crate) async fn finish_reply(cx: &dyn Environment, reply: QueryReply) -> CommandResult {
+///
+/// # Errors
+/// The budget is exhausted, or a page is unreadable.
+pub async fn finish_reply(cx: &dyn Environment, reply: QueryReply) -> CommandResult {
     match reply {
         QueryReply::Whole(reply) => Ok(reply),
         QueryReply::Long(reply) if cx.can_defer_reply() => Ok(cx.defer_reply((*reply).into())),

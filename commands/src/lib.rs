@@ -54,15 +54,15 @@ pub mod table;
 mod testing;
 pub mod value;
 
-pub use collection::{CollectionCommand, CollectionHandler, QueryReply};
+pub use collection::{CollectionCommand, CollectionHandler};
 pub use dump::{check_restorable, from_rdb, to_rdb};
 pub use environment::Environment;
 pub use error::{CommandError, CommandResult, Failure};
 pub use execute::execute;
 pub use key_view::{CommandEnv, End, KeyView, actor};
-pub use keyspace::{DynKeyspace, Keyspace, Pair};
+pub use keyspace::{DynKeyspace, Keyspace, Pair, finish_reply};
 pub use multi_key::{Combiner, KeyPositions, MultiKeyHandler, MultiKeyResult, NewCollection};
-pub use range_reply::{LongReply, RangeReply};
+pub use range_reply::{LongReply, QueryReply, RangeReply, has_deferred_part};
 pub use replace::replace_args;
 pub use sort::{SortLookup, SortOptions, SortResult};
 pub use spec::{CommandSpec, Flags, Handler, KeyEnv, KeyFlags, KeyOp, ServerCommand, Traits};

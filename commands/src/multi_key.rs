@@ -6,10 +6,10 @@ use std::ops::Range;
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind, ElementScan, SpillSpace, Version};
 
-use crate::collection::QueryReply;
 use crate::error::CommandError;
 use crate::key_view::KeyView;
-use crate::range_reply::{RangeFormat, RangeReply};
+use crate::operation::reply_codec;
+use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 
 /// The handler of a multi-key command. `sources` are the keys that it reads, and `args` are all of the
 /// command's arguments, including the key names.
@@ -92,10 +92,13 @@ impl MultiKeyResult {
 
     /// The whole reply.
     pub fn into_reply(self) -> Reply {
+        self.into_query_reply().into_reply()
+    }
+
+    pub(crate) fn into_query_reply(self) -> QueryReply {
         match self {
-            MultiKeyResult::Reply(QueryReply::Whole(reply)) => reply,
-            MultiKeyResult::Reply(QueryReply::Long(reply)) => reply.into_reply(),
-            MultiKeyResult::Store(collection) => Reply::count(collection.elements.len()),
+            MultiKeyResult::Reply(reply) => reply,
+            MultiKeyResult::Store(collection) => QueryReply::Whole(Reply::count(collection.elements.len())),
         }
     }
 
@@ -126,6 +129,22 @@ impl MultiKeyResult {
     ) -> MultiKeyResult {
         let reply = RangeReply::new(ElementScan::spool(&spill_space(sources), elements), format);
         MultiKeyResult::Reply(QueryReply::of(reply, sources.iter().any(KeyView::is_paged)))
+    }
+
+    /// An array of `items`, which are computed from `source`.
+    pub(crate) fn array(source: &KeyView, items: impl Iterator<Item = Reply>) -> MultiKeyResult {
+        if !source.is_paged() {
+            return MultiKeyResult::reply_only(Reply::Array(items.collect()));
+        }
+        let encode = |item| {
+            let mut bytes = Vec::new();
+            reply_codec::encode(&item, &mut bytes);
+            list_element(&bytes)
+        };
+        let format = RangeFormat::Array(|element| {
+            reply_codec::decode(element.value()).expect("the item was encoded above")
+        });
+        MultiKeyResult::list(std::slice::from_ref(source), items.map(encode), format)
     }
 
     /// A result that stores `elements`, which are computed from `sources` and are in ID order.

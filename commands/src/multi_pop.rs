@@ -7,9 +7,10 @@ use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 
 use crate::args::{is_keyword, parse_at_least, parse_i64, parse_text};
-use crate::environment::Wait;
+use crate::environment::{Wait, finish_attempt};
 use crate::error::{CommandError, CommandResult};
 use crate::keyspace::DynKeyspace;
+use crate::sorted_set::pop::{MPOP_MAX, MPOP_MIN};
 use crate::spec::key_spec::{counted_keys, keys};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use crate::value::write;
@@ -85,8 +86,10 @@ struct PopCommands {
 
 const LIST: PopCommands =
     PopCommands { kind: ElementKind::List, pops: [("left", b"lpop"), ("right", b"rpop")] };
-const SORTED_SET: PopCommands =
-    PopCommands { kind: ElementKind::SortedSet, pops: [("min", b"zpopmin"), ("max", b"zpopmax")] };
+const SORTED_SET: PopCommands = PopCommands {
+    kind: ElementKind::SortedSet,
+    pops: [("min", MPOP_MIN.name.as_bytes()), ("max", MPOP_MAX.name.as_bytes())],
+};
 
 /// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: returns the key and the element popped from it.
 /// `name` is the non-blocking command to try on each key, such as `lpop`.
@@ -137,15 +140,10 @@ async fn mpop(cx: &dyn DynKeyspace, args: Args<'_>, ends: PopCommands) -> Comman
         _ => return Err(CommandError::SYNTAX),
     };
     for key in args.from(2).iter().take(numkeys) {
-        let popped = match write(cx, key, name, &[count]).await? {
-            Reply::Pairs(pairs) => {
-                pairs.into_iter().map(|(member, score)| Reply::Array(vec![member, score])).collect()
-            }
-            Reply::Array(elements) => elements,
-            _ => continue,
-        };
-        if !popped.is_empty() {
-            return Ok(Reply::Array(vec![Reply::bulk(key), Reply::Array(popped)]));
+        match write(cx, key, name, &[count]).await? {
+            Reply::NullArray => {}
+            Reply::Array(popped) if popped.is_empty() => {}
+            popped => return Ok(cx.assemble_reply(Reply::Array(vec![Reply::bulk(key), popped]))),
         }
     }
     Ok(Reply::NullArray)
@@ -158,7 +156,8 @@ async fn blocking_mpop(cx: &dyn DynKeyspace, args: &OwnedArgs, ends: PopCommands
         Vec::from_iter(const { counted_keys(2, "") }.indexes(args.args()).map(|index| args.get(index)));
     let attempt = async || {
         // Skip one argument, so that the timeout is at index 0, where `mpop` expects the command name.
-        Ok(Some(mpop(cx, args.args().from(1), ends).await?).filter(|reply| *reply != Reply::NullArray))
+        let reply = mpop(cx, args.args().from(1), ends).await;
+        finish_attempt(cx, args, reply.map(|reply| (reply != Reply::NullArray).then_some(reply))).await
     };
     let wait = Some(Wait { keys: &keys, kind: ends.kind, group: None, timeout });
     Ok(cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?.unwrap_or(Reply::NullArray))

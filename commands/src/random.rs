@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementKind};
+use gyre_storage::{Element, ElementKind, ElementScan};
 
 use crate::KeyView;
 use crate::args::{is_keyword, parse_negatable_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::limits::REPEATED_REPLY_BYTES_MAX;
+use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 
+/// The largest sample whose indexes are kept in memory.
+const INDEXES_MAX: usize = 1 << 18;
 const OUT_OF_RANGE: CommandError = CommandError::text("ERR value is out of range");
 
 /// Implements `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`, whose arguments after the key are
@@ -42,27 +45,40 @@ pub(crate) fn sample_reply(
     key.check_kind(kind)?;
     let bytes_of =
         |element: &Element| element.name().len() + if includes_values { element.value().len() } else { 0 };
-    let sample = match usize::try_from(count) {
-        Ok(count) => sample_distinct(key, kind, count),
-        Err(_) => sample_with_replacement(key, kind, sample_size, bytes_of)?,
-    };
-    let names = sample.iter().map(|element| Reply::bulk(element.name()));
-    Ok(if includes_values {
-        Reply::Pairs(names.zip(sample.iter().map(value_of)).collect())
+    let format = if includes_values {
+        RangeFormat::Pairs(value_of)
     } else {
-        Reply::Array(names.collect())
+        RangeFormat::Array(|element| Reply::bulk(element.name()))
+    };
+    key.compute_reply(|key| {
+        let sample = match usize::try_from(count) {
+            Ok(count) => sample_distinct(key, kind, count),
+            Err(_) => sample_with_replacement(key, kind, sample_size, bytes_of)?,
+        };
+        Ok(QueryReply::of(RangeReply::new(sample, format), key.is_paged()))
     })
 }
 
 /// Samples `count` elements without replacement, or returns all elements if the collection has no more than
 /// `count` of them.
-pub(crate) fn sample_distinct(key: &mut KeyView, kind: ElementKind, count: usize) -> Vec<Element> {
-    let length = key.len(kind);
+pub(crate) fn sample_distinct(key: &mut KeyView, kind: ElementKind, count: usize) -> ElementScan {
+    let (length, space) = (key.len(kind), key.spill_space());
     if count >= length {
-        return key.scan_all(kind).collect();
+        return key.scan_all(kind);
     }
     if count == 1 {
-        return key.random_element(kind).into_iter().collect();
+        return ElementScan::spool(&space, key.random_element(kind));
+    }
+    if count > INDEXES_MAX.min(length / 2) {
+        // Selection sampling (Knuth, The Art of Computer Programming, volume 2, algorithm 3.4.2 S).
+        let mut missing = count;
+        let sample = key.scan_all(kind).zip((1..=length).rev()).filter_map(|(element, remaining)| {
+            (key.random_below(remaining) < missing).then(|| {
+                missing -= 1;
+                element
+            })
+        });
+        return ElementScan::spool(&space, sample);
     }
     // Floyd's sampling algorithm (Bentley, Programming Pearls 1987).
     let mut indexes = BTreeSet::new();
@@ -72,7 +88,7 @@ pub(crate) fn sample_distinct(key: &mut KeyView, kind: ElementKind, count: usize
             indexes.insert(max_index);
         }
     }
-    indexes.into_iter().filter_map(|index| key.scan(kind, index..index + 1).next()).collect()
+    ElementScan::spool(&space, indexes.into_iter().flat_map(|index| key.scan(kind, index..index + 1)))
 }
 
 /// Samples `sample_size` elements with replacement. Returns no elements if the collection is empty. Fails if
@@ -83,19 +99,23 @@ fn sample_with_replacement(
     kind: ElementKind,
     sample_size: u64,
     bytes_of: impl Fn(&Element) -> usize,
-) -> Result<Vec<Element>, CommandError> {
+) -> Result<ElementScan, CommandError> {
     if key.len(kind) == 0 {
-        return Ok(Vec::new());
+        return Ok(key.scan_all(kind));
     }
     let overhead_bytes = sample_size.saturating_mul(size_of::<Element>() as u64);
     let mut remaining_bytes =
         (REPEATED_REPLY_BYTES_MAX as u64).checked_sub(overhead_bytes).ok_or(OUT_OF_RANGE)?;
-    let mut sample = Vec::new();
-    for element in (0..sample_size).map_while(|_| key.random_element(kind)) {
-        remaining_bytes = remaining_bytes.checked_sub(bytes_of(&element) as u64).ok_or(OUT_OF_RANGE)?;
-        sample.push(element);
-    }
-    Ok(sample)
+    let space = key.spill_space();
+    let sample = (0..sample_size).map_while(|_| {
+        let index = key.random_below(key.len(kind));
+        let element = key.scan(kind, index..index + 1).next()?;
+        remaining_bytes = remaining_bytes.checked_sub(bytes_of(&element) as u64)?;
+        Some(element)
+    });
+    Some(ElementScan::spool(&space, sample))
+        .filter(|sample| sample.len() as u64 == sample_size)
+        .ok_or(OUT_OF_RANGE)
 }
 
 #[cfg(test)]
@@ -124,7 +144,7 @@ mod tests {
             seed: u32, length in 0u32..40, count in 0usize..60
         ) {
             let mut set = set(seed, length);
-            let sample = sample_distinct(&mut set, ElementKind::Set, count);
+            let sample = Vec::from_iter(sample_distinct(&mut set, ElementKind::Set, count));
             prop_assert_eq!(sample.len(), count.min(length as usize));
             prop_assert_eq!(names(&sample).len(), sample.len());
             let sample_size = if length == 0 { 0 } else { count };
@@ -146,13 +166,15 @@ mod tests {
     #[test]
     fn sampling_is_uniform() {
         let mut set = set(1, 10);
-        let mut counts = [0; 10];
-        for _ in 0..10_000 {
-            for element in sample_distinct(&mut set, ElementKind::Set, 3) {
-                counts[element.name()[3] as usize] += 1;
+        for size in [3, 7] {
+            let mut counts = [0usize; 10];
+            for _ in 0..10_000 {
+                for element in sample_distinct(&mut set, ElementKind::Set, size) {
+                    counts[element.name()[3] as usize] += 1;
+                }
             }
+            assert!(counts.iter().all(|count| count.abs_diff(size * 1_000) < 200), "{counts:?}");
         }
-        assert!(counts.iter().all(|count| (2_800..3_200).contains(count)), "{counts:?}");
     }
 
     #[test]

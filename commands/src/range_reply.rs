@@ -22,11 +22,38 @@ impl LongReply {
         LongReply(Box::new(write_piece))
     }
 
-    /// An array of `items`.
-    pub fn array(mut items: VecDeque<LongReply>) -> LongReply {
+    /// The reply `reply`, in which `take` replaces each [`Reply::Deferred`] by the reply that its cursor identifies.
+    pub fn assemble(reply: Reply, take: &impl Fn(u64) -> LongReply) -> LongReply {
+        let assemble = |item| LongReply::assemble(item, take);
+        match reply {
+            Reply::Deferred { cursor, .. } => take(cursor),
+            _ if !has_deferred_part(&reply) => reply.into(),
+            Reply::Array(items) => {
+                LongReply::sequence(items.into_iter().map(assemble).collect(), |writer, len| {
+                    writer.array(len)
+                })
+            }
+            Reply::ByKey(pairs) => {
+                let pair = |(key, value)| {
+                    LongReply::sequence([key, value].map(assemble).into(), |writer, len| {
+                        if writer.resp() == Resp::Two {
+                            writer.array(len);
+                        }
+                    })
+                };
+                LongReply::sequence(pairs.into_iter().map(pair).collect(), |writer, len| {
+                    if writer.resp() == Resp::Two { writer.array(len) } else { writer.map(len) }
+                })
+            }
+            _ => unreachable!("no other reply has deferred parts"),
+        }
+    }
+
+    /// `items`, preceded by the header that `write_header` derives from their number.
+    fn sequence(mut items: VecDeque<LongReply>, write_header: fn(&mut Writer<'_>, usize)) -> LongReply {
         let mut unwritten_len = Some(items.len());
         LongReply::new(move |out, resp| {
-            unwritten_len.take().into_iter().for_each(|len| Writer::new(out, resp).array(len));
+            unwritten_len.take().into_iter().for_each(|len| write_header(&mut Writer::new(out, resp), len));
             while out.len() < PIECE_BYTES && items.pop_front_if(|item| item.write_piece(out, resp)).is_some()
             {
             }
@@ -38,6 +65,16 @@ impl LongReply {
     /// called within [`gyre_storage::with_page_reads`].
     pub fn write_piece(&mut self, out: &mut Vec<u8>, resp: Resp) -> bool {
         self.0(out, resp)
+    }
+}
+
+/// Whether an item of `reply` is a [`Reply::Deferred`], so that the reply must be [assembled](LongReply::assemble).
+pub fn has_deferred_part(reply: &Reply) -> bool {
+    let is_deferred = |item: &Reply| matches!(item, Reply::Deferred { .. });
+    match reply {
+        Reply::Array(items) => items.iter().any(is_deferred),
+        Reply::ByKey(pairs) => pairs.iter().any(|(_, value)| is_deferred(value)),
+        _ => false,
     }
 }
 
@@ -60,6 +97,33 @@ impl From<RangeReply> for LongReply {
     }
 }
 
+/// The reply of a command on a collection.
+#[derive(Debug)]
+pub enum QueryReply {
+    Whole(Reply),
+    /// The reply has yet to be produced, because it may not fit in memory.
+    Long(Box<RangeReply>),
+}
+
+impl QueryReply {
+    /// The whole reply. May read pages.
+    pub fn into_reply(self) -> Reply {
+        match self {
+            QueryReply::Whole(reply) => reply,
+            QueryReply::Long(reply) => reply.into_reply(),
+        }
+    }
+
+    /// Builds `reply`, unless it is long and was computed from a paged collection.
+    pub(crate) fn of(reply: RangeReply, is_paged: bool) -> QueryReply {
+        if is_paged && reply.is_long() {
+            QueryReply::Long(Box::new(reply))
+        } else {
+            QueryReply::Whole(reply.into_reply())
+        }
+    }
+}
+
 /// The type of a reply, and the function that converts an element to one of its items.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RangeFormat {
@@ -69,6 +133,21 @@ pub(crate) enum RangeFormat {
     Map(fn(&Element) -> Reply),
     /// Like `Map`, for a [`Reply::Pairs`].
     Pairs(fn(&Element) -> Reply),
+}
+
+impl RangeFormat {
+    /// The reply that lists `elements`.
+    pub(crate) fn reply(self, elements: impl Iterator<Item = Element>) -> Reply {
+        let pair = |value: fn(&Element) -> Reply| {
+            move |element: Element| (Reply::bulk(element.name()), value(&element))
+        };
+        match self {
+            RangeFormat::Array(item) => Reply::Array(elements.map(|element| item(&element)).collect()),
+            RangeFormat::Set(item) => Reply::Set(elements.map(|element| item(&element)).collect()),
+            RangeFormat::Map(value) => Reply::Map(elements.map(pair(value)).collect()),
+            RangeFormat::Pairs(value) => Reply::Pairs(elements.map(pair(value)).collect()),
+        }
+    }
 }
 
 /// A reply whose elements have yet to be read. Its methods may read pages, so they must be called within
@@ -107,15 +186,7 @@ impl RangeReply {
 
     /// The whole reply.
     pub(crate) fn into_reply(self) -> Reply {
-        let pair = |value: fn(&Element) -> Reply| {
-            move |element: Element| (Reply::bulk(element.name()), value(&element))
-        };
-        match self.format {
-            RangeFormat::Array(item) => Reply::Array(self.elements.map(|element| item(&element)).collect()),
-            RangeFormat::Set(item) => Reply::Set(self.elements.map(|element| item(&element)).collect()),
-            RangeFormat::Map(value) => Reply::Map(self.elements.map(pair(value)).collect()),
-            RangeFormat::Pairs(value) => Reply::Pairs(self.elements.map(pair(value)).collect()),
-        }
+        self.format.reply(self.elements)
     }
 
     /// Appends the next piece of the encoded reply to `out`. Returns the rest of the reply, if any.

@@ -12,6 +12,7 @@ use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, SpillSpace, Unix
 
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
+use crate::range_reply::QueryReply;
 use crate::table::find_collection_command;
 
 pub use crate::operation::*;
@@ -175,8 +176,18 @@ pub fn apply_all(
     }
 }
 
-/// Like [`apply`], for the `commands` of an [`Rmw::Collection`] that [needs offloading](RmwReply::needs_offload). The
-/// bulk write, if any, follows the row of the effect. May block, and must be called within
+/// The result of [`apply_offloaded`].
+#[derive(Debug)]
+pub struct OffloadedEffect {
+    pub effect: RmwEffect,
+    /// Follows the row of the effect.
+    pub bulk_write: Option<BulkWrite>,
+    /// Replaces the reply of the effect.
+    pub long_reply: Option<QueryReply>,
+}
+
+/// Like [`apply`], for the `commands` of an [`Rmw::Collection`] that [needs offloading](RmwReply::needs_offload).
+/// May block, and must be called within
 /// [`with_page_reads`](gyre_storage::with_page_reads).
 #[expect(clippy::missing_panics_doc, reason = "an offloaded view sets no limits")]
 pub fn apply_offloaded(
@@ -185,12 +196,14 @@ pub fn apply_offloaded(
     now: UnixMillis,
     actor: u64,
     space: &SpillSpace,
-) -> (RmwEffect, Option<BulkWrite>) {
+) -> OffloadedEffect {
     let mut group = CommandGroup::new(elements::key_view(record, now, actor).offloaded(space));
+    group.key_view.defers_long_reply = true;
     let reply = group.run(commands, None).expect("the commands are offloaded");
-    let removal = group.key_view.bulk_removal.take().map(|elements| BulkWrite::remove(*elements));
+    let long_reply = group.key_view.long_reply.take().map(QueryReply::Long);
+    let bulk_write = group.key_view.bulk_removal.take().map(|elements| BulkWrite::remove(*elements));
     let row = elements::row_from_key_view(record, group.key_view, now);
-    (RmwEffect { row, reply, sibling_count_alert: None }, removal)
+    OffloadedEffect { effect: RmwEffect { row, reply, sibling_count_alert: None }, bulk_write, long_reply }
 }
 
 /// Converts the `commands` of an [`Rmw::Collection`] on `key` back to requests.
@@ -307,7 +320,9 @@ fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> CommandResult {
     let lookup =
         args.split_first().and_then(|(name, arguments)| Some((find_collection_command(name)?, arguments)));
     let (command, arguments) = lookup.ok_or(UNKNOWN_COMMAND)?;
-    let reply = (command.run)(key_view, arguments)?;
-    key_view.finish_command();
-    Ok(reply)
+    let reply = (command.run)(key_view, arguments);
+    if matches!(reply, Ok(_) | Err(CommandError::LongReply)) {
+        key_view.finish_command();
+    }
+    reply
 }

@@ -115,12 +115,18 @@ fn spop(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         _ => return Err(CommandError::SYNTAX),
     };
     key.check_kind(KIND)?;
-    let popped = sample_distinct(key, KIND, count.unwrap_or(1));
-    for member in &popped {
-        key.remove_by_id(member.id);
+    let Some(count) = count else {
+        let member = key.random_element(KIND);
+        key.remove_all(member.iter().map(|member| member.id));
+        return Ok(member.as_ref().map_or(Reply::Null, name_reply));
+    };
+    let (is_bulk, popped) = (key.is_bulk_pop(KIND, count)?, sample_distinct(key, KIND, count));
+    if is_bulk {
+        key.remove_scanned(popped.clone())?;
+    } else {
+        key.remove_all(popped.clone().map(|member| member.id));
     }
-    let mut names = popped.iter().map(name_reply);
-    Ok(if count.is_some() { Reply::Set(names.collect()) } else { names.next().unwrap_or(Reply::Null) })
+    key.reply_with(popped, RangeFormat::Set(name_reply))
 }
 
 /// `SRANDMEMBER key [count]`.

@@ -23,8 +23,9 @@ use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::rmw::Rmw;
 use gyre_cluster::time::{MonoMicros, Now};
 use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
+use gyre_commands::{CommandResult, QueryReply};
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, Store};
+use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, Store, with_page_reads};
 use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
@@ -69,6 +70,11 @@ pub trait AttemptHost {
 
     /// Runs `work`, which may block, to its end.
     fn run_on_disk_thread(&self, work: Box<dyn FnOnce() + Send>) -> impl Future<Output = ()>;
+
+    /// Defers `reply`, or builds it if the client cannot receive it in pieces.
+    fn finish_reply(&self, reply: QueryReply) -> impl Future<Output = CommandResult> {
+        async { Ok(with_page_reads(|| reply.into_reply())?) }
+    }
 
     /// Charges `record`, which stays in the read set, to the node's memory budget for requests. On failure,
     /// returns the error reply for the client.

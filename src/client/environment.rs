@@ -62,6 +62,10 @@ impl Environment for CommandContext {
         long_replies::defer(self, reply)
     }
 
+    fn assemble_reply(&self, reply: Reply) -> Reply {
+        long_replies::assemble(self, reply)
+    }
+
     fn is_in_transaction(&self) -> bool {
         self.transaction().is_some()
     }

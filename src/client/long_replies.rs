@@ -24,7 +24,9 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_commands::rmw::key_view;
 use gyre_commands::table::find_collection_command;
-use gyre_commands::{CollectionCommand, CommandError, CommandResult, LongReply, QueryReply};
+use gyre_commands::{
+    CollectionCommand, CommandError, CommandResult, LongReply, QueryReply, has_deferred_part,
+};
 use gyre_protocol::{Reply, Resp};
 use gyre_storage::{KeyRef, with_page_reads};
 
@@ -89,19 +91,16 @@ pub fn defer(cx: &CommandContext, reply: LongReply) -> Reply {
     Reply::Deferred { node: cx.node().id.0, cursor: id.get() }
 }
 
-/// The reply to an `EXEC` whose commands have returned `replies`. It is deferred if any of those is.
-pub fn exec_reply(cx: &CommandContext, replies: Vec<Reply>) -> Reply {
-    if !replies.iter().any(|reply| matches!(reply, Reply::Deferred { .. })) {
-        return Reply::Array(replies);
+/// Returns `reply`, or defers it if one of its items is deferred.
+pub fn assemble(cx: &CommandContext, reply: Reply) -> Reply {
+    if !has_deferred_part(&reply) {
+        return reply;
     }
-    let item = |reply| match reply {
-        Reply::Deferred { cursor, .. } => {
-            let reply = NonZeroU64::new(cursor).and_then(|id| cx.shared().reply_cursors.take(id));
-            reply.unwrap_or_else(|| Reply::from(LOST).into())
-        }
-        reply => reply.into(),
+    let take = |cursor| {
+        let reply = NonZeroU64::new(cursor).and_then(|id| cx.shared().reply_cursors.take(id));
+        reply.unwrap_or_else(|| Reply::from(LOST).into())
     };
-    defer(cx, LongReply::array(replies.into_iter().map(item).collect()))
+    defer(cx, LongReply::assemble(reply, &take))
 }
 
 /// Sends the reply that `reply` stands for, if it is deferred. Returns the reply with which the caller must complete
@@ -225,12 +224,15 @@ async fn run_query(
     let read =
         worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, level));
     let view = match read.await {
-        Outcome::Record(record) => key_view(&record, worker.now().wall, 0),
+        Outcome::Record(record) => key_view(&record, worker.now().wall, rand::random()),
         other => return Err(outcome_error(other)),
     };
     let (command, args) = (query.command, Vec::from_iter(query.args.iter().map(|arg| arg.to_vec())));
-    blocking(move || with_page_reads(|| command.query(view, &Vec::from_iter(args.iter().map(Vec::as_slice)))))
-        .await?
+    let space = worker.node().store.spill_space().clone();
+    blocking(move || {
+        with_page_reads(|| command.query(view, Some(&space), &Vec::from_iter(args.iter().map(Vec::as_slice))))
+    })
+    .await?
 }
 
 async fn next_piece(mut reply: LongReply, is_resp3: u8) -> Option<(Vec<u8>, Option<LongReply>)> {

@@ -17,7 +17,7 @@ use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::Now;
 use gyre_cluster::wire::{Malformed, Reader};
-use gyre_commands::{CommandError, CommandSpec};
+use gyre_commands::{CommandError, CommandResult, CommandSpec, QueryReply, finish_reply};
 use gyre_executor::{
     AttemptHost, CommitRequest, Destination, Host, REMOTE_KEY_MARKER, Request, Transaction, TransactionFlags,
     wire,
@@ -120,7 +120,7 @@ async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Tran
         }
         attempt.yield_if_due(cx, now).await;
     }
-    long_replies::exec_reply(cx, replies)
+    long_replies::assemble(cx, Reply::Array(replies))
 }
 
 impl RunCommand for CommandContext {
@@ -131,6 +131,10 @@ impl RunCommand for CommandContext {
 
 impl AttemptHost for CommandContext {
     type AttemptState = AttemptState;
+
+    async fn finish_reply(&self, reply: QueryReply) -> CommandResult {
+        finish_reply(self, reply).await
+    }
 
     fn time(&self) -> Now {
         self.worker().now()

@@ -61,6 +61,54 @@ fn a_list_larger_than_the_memory_is_renamed_sorted_dumped_and_trimmed_in_bounded
 }
 
 #[test]
+fn pops_samples_and_searches_of_more_than_the_memory_use_bounded_memory() {
+    const LEN: usize = 40_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    fill(&mut client, "GEOADD z", 0..LEN, |number| format!("{} 0 {}", number as f64 / 1e4, value(number)));
+    assert_values(client.run("GEOSEARCH z FROMLONLAT -1 0 BYRADIUS 1000 km DESC"), (0..LEN).rev());
+    assert_eq!(client.run("ZRANDMEMBER z 39999").array().len(), LEN - 1);
+    assert_eq!(client.run("ZRANDMEMBER z -40000").array().len(), LEN);
+    assert_eq!(client.run("ZPOPMIN z 39999").array().len(), 2 * (LEN - 1));
+    assert_values(client.run("ZRANGE z 0 -1"), LEN - 1..LEN);
+    let peak = cluster.nodes[0].peak_memory_bytes();
+    assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MiB", peak >> 20);
+}
+
+#[test]
+fn long_pops_and_stream_reads_have_the_same_results_on_every_node() {
+    const LEN: usize = 2_500;
+    let cluster = Cluster::start_with(4, &NO_REPAIR_FLAGS);
+    cluster
+        .client(0)
+        .pipeline(&Vec::from_iter((0..600).map(|number| format!("XADD stream * f {}", value(number)))));
+    for mut client in cluster.clients() {
+        let entries = client.run("XRANGE stream - +");
+        assert!(
+            client.run("XREAD BLOCK 0 STREAMS stream 0")
+                == Reply::Array(vec![Reply::Array(vec![Reply::bulk("stream"), entries])])
+        );
+        fill(&mut client, "RPUSH list", 0..2 * LEN, value);
+        assert_eq!(client.run("TTL list"), Reply::Integer(-1));
+        client.run("EXPIRE list 1000");
+        assert_values(
+            client.run(&format!("BLMPOP 0 1 list RIGHT COUNT {LEN}")).array().remove(1),
+            (LEN..2 * LEN).rev(),
+        );
+        assert_values(client.run("LPOP list 1000000"), 0..LEN);
+        fill(&mut client, "SADD set", 0..LEN, value);
+        let mut members = Vec::from_iter(
+            ["SPOP set 2400", "SPOP set 100"]
+                .iter()
+                .flat_map(|line| client.run(line).array())
+                .map(Reply::text),
+        );
+        members.sort();
+        assert!(members.into_iter().eq((0..LEN).map(value)));
+    }
+}
+
+#[test]
 fn bulk_writes_have_the_same_results_on_replicas_and_other_nodes() {
     let cluster = Cluster::start_with(5, &NO_REPAIR_FLAGS);
     let member = |number| format!("{number} {number:0>100}");

@@ -7,14 +7,14 @@ use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{ElementKind, ElementScan, ValueView};
 
 use crate::args::is_keyword;
-use crate::collection::{CollectionCommand, QueryReply};
+use crate::collection::CollectionCommand;
 use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::hash::hget;
 use crate::keyspace::{DynKeyspace, finish_reply};
 use crate::multi_key::{NewCollection, list_element};
-use crate::range_reply::{RangeFormat, RangeReply};
+use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 use crate::records::Records;
 use crate::replace::replace;
 use crate::sort::{SortLookup, SortOptions};

@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use gyre_storage::{Element, ElementId, ElementKind, ElementScan, Sorter, SpillSpace, with_scan_limit};
 
-use super::KeyView;
+use super::{End, KeyView};
 use crate::error::{CommandError, CommandResult};
-use crate::range_reply::{RangeFormat, RangeReply};
+use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 
 /// The [scan limit](with_scan_limit) of a search on a key's primary, which allows for about ten milliseconds.
 const SEARCHED_LEAVES_MAX: usize = 4_096;
@@ -28,8 +28,10 @@ impl KeyView {
 
     /// Runs `search`, which scans elements. Fails with [`CommandError::NeedsOffload`] if that takes too long.
     pub(crate) fn search<R>(&self, search: impl FnOnce() -> R) -> Result<R, CommandError> {
-        let leaves_max = if self.spill_space.is_some() { usize::MAX } else { SEARCHED_LEAVES_MAX };
-        with_scan_limit(leaves_max, search).ok_or(CommandError::NeedsOffload)
+        if self.spill_space.is_some() {
+            return Ok(search());
+        }
+        with_scan_limit(SEARCHED_LEAVES_MAX, search).ok_or(CommandError::NeedsOffload)
     }
 
     /// The elements of `kind` at `indexes`, in the order of [`KeyView::iter`]. Later changes do not affect the scan.
@@ -75,13 +77,59 @@ impl KeyView {
         Ok(self.bulk_removal.insert(Box::new(removed)).len())
     }
 
-    /// The reply of a read-only command that lists `elements`.
-    pub(crate) fn reply_with(&mut self, elements: ElementScan, format: RangeFormat) -> CommandResult {
-        let reply = RangeReply::new(elements, format);
-        if self.defers_long_reply && self.is_paged() && reply.is_long() {
-            self.long_reply = Some(Box::new(reply));
-            return Err(CommandError::LongReply);
+    /// Whether removing `count` elements takes a bulk write, whose reply may not fit in memory either.
+    pub(crate) fn is_bulk_pop(&self, kind: ElementKind, count: usize) -> Result<bool, CommandError> {
+        let is_bulk =
+            self.is_paged() && count.min(self.len(kind)) > self.elements.original().inline_removals_max();
+        if is_bulk && self.spill_space.is_none() { Err(CommandError::NeedsOffload) } else { Ok(is_bulk) }
+    }
+
+    /// Like [`KeyView::pop`] for any `count`, but returns the reply that lists the elements.
+    pub(crate) fn pop_reply(
+        &mut self,
+        kind: ElementKind,
+        end: End,
+        count: usize,
+        format: RangeFormat,
+    ) -> CommandResult {
+        if !self.is_bulk_pop(kind, count)? {
+            return Ok(format.reply(self.pop(kind, end, count).into_iter()));
         }
-        Ok(reply.into_reply())
+        let len = self.len(kind);
+        let ranks = if end == End::Left { 0..count.min(len) } else { len.saturating_sub(count)..len };
+        let popped = if kind == ElementKind::SortedSet {
+            self.elements().scan_by_score(ranks)
+        } else {
+            self.scan(kind, ranks)
+        };
+        self.remove_scanned(popped.clone())?;
+        self.reply_with(popped.reversed_if(end == End::Right), format)
+    }
+
+    /// The reply that lists `elements`.
+    pub(crate) fn reply_with(&mut self, elements: ElementScan, format: RangeFormat) -> CommandResult {
+        self.compute_reply(|key| {
+            Ok(QueryReply::of(RangeReply::new(elements, format), key.defers_long_reply && key.is_paged()))
+        })
+    }
+
+    /// Runs `compute`, which may scan many elements, and spool them to [`KeyView::spill_space`].
+    pub(crate) fn compute_reply(
+        &mut self,
+        compute: impl FnOnce(&mut KeyView) -> Result<QueryReply, CommandError>,
+    ) -> CommandResult {
+        let is_on_event_loop = self.spill_space.is_none();
+        let reply = if self.defers_long_reply && self.is_paged() && is_on_event_loop {
+            with_scan_limit(SEARCHED_LEAVES_MAX, || compute(self)).ok_or(CommandError::LongReply)?
+        } else {
+            compute(self)
+        };
+        match reply? {
+            QueryReply::Long(reply) if self.defers_long_reply => {
+                self.long_reply = Some(reply);
+                Err(CommandError::LongReply)
+            }
+            reply => Ok(reply.into_reply()),
+        }
     }
 }

@@ -152,12 +152,14 @@ fn pop(key: &mut KeyView, args: &[&[u8]], end: End, arity_error: &'static str) -
     if key.len(KIND) == 0 {
         return Ok(if count.is_some() { Reply::NullArray } else { Reply::Null });
     }
-    let popped = key.pop(KIND, end, count.unwrap_or(1));
-    let mut values = popped.iter().map(|element| Reply::bulk(element.value()));
-    Ok(match count {
-        Some(_) => Reply::Array(values.collect()),
-        None => values.next().unwrap_or(Reply::Null),
-    })
+    match count {
+        Some(count) => key.pop_reply(KIND, end, count, RangeFormat::Array(value_reply)),
+        None => Ok(key.pop(KIND, end, 1).first().map_or(Reply::Null, value_reply)),
+    }
+}
+
+fn value_reply(element: &Element) -> Reply {
+    Reply::bulk(element.value())
 }
 
 /// `LLEN key`.
@@ -181,7 +183,7 @@ fn lindex(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `LRANGE key start stop`.
 fn lrange(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let range = parse_index_range(key, args)?;
-    key.reply_with(key.scan(KIND, range), RangeFormat::Array(|element| Reply::bulk(element.value())))
+    key.reply_with(key.scan(KIND, range), RangeFormat::Array(value_reply))
 }
 
 /// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.

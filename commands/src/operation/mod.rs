@@ -24,7 +24,7 @@ mod edit;
 pub(crate) mod elements;
 mod expiry;
 pub mod limits;
-mod reply_codec;
+pub(crate) mod reply_codec;
 mod set;
 mod siblings;
 #[cfg(test)]

@@ -9,7 +9,7 @@ use gyre_storage::wire::{Malformed, Reader, put_length_prefixed, put_varint};
 const DEPTH_MAX: usize = 8;
 
 /// Appends `reply` to `out`. Panics if it has a type that collection commands do not return, such as a push.
-pub(super) fn encode(reply: &Reply, out: &mut Vec<u8>) {
+pub(crate) fn encode(reply: &Reply, out: &mut Vec<u8>) {
     out.push(match reply {
         Reply::Null => 0,
         Reply::NullArray => 1,
@@ -41,7 +41,7 @@ pub(super) fn encode(reply: &Reply, out: &mut Vec<u8>) {
 }
 
 /// Decodes the output of [`encode`]. Trailing bytes are an error.
-pub(super) fn decode(bytes: &[u8]) -> Result<Reply, Malformed> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<Reply, Malformed> {
     let mut reader = Reader::new(bytes);
     let reply = read(&mut reader, DEPTH_MAX)?;
     reader.expect_end().map(|()| reply)

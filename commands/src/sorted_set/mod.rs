@@ -6,7 +6,7 @@ pub(crate) mod pop;
 pub(crate) mod range;
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementKind};
+use gyre_storage::ElementKind;
 
 use crate::args::is_keyword;
 use crate::collection::NameArgs;
@@ -49,22 +49,6 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 ];
 
 pub(crate) const KIND: ElementKind = ElementKind::SortedSet;
-
-/// The name and the score of a member.
-pub(crate) type NameAndScore<'a> = (&'a [u8], f64);
-
-/// A reply that lists members, optionally with their scores.
-fn members_reply<'a>(members: impl Iterator<Item = NameAndScore<'a>>, with_scores: bool) -> Reply {
-    if with_scores {
-        Reply::Pairs(members.map(|(name, score)| (Reply::bulk(name), Reply::Double(score))).collect())
-    } else {
-        Reply::Array(members.map(|(name, _)| Reply::bulk(name)).collect())
-    }
-}
-
-pub(crate) fn name_and_score(member: &Element) -> NameAndScore<'_> {
-    (member.name(), member.score())
-}
 
 /// `ZREM key member …`: returns the number of members removed.
 fn zrem(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {

@@ -1,23 +1,26 @@
 //! The commands that pop or randomly sample members of a sorted set: `ZPOPMIN`, `ZPOPMAX` and `ZRANDMEMBER`.
 
 use gyre_protocol::Reply;
+use gyre_storage::Element;
 
-use super::{KIND, members_reply, name_and_score};
+use super::KIND;
 use crate::args;
+use crate::collection::CollectionCommand;
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::{End, KeyView};
 use crate::random::sample_reply;
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
-    Group::SortedSet.command("zpopmin", -2, Handler::Collection(|key, args| pop(key, args, false)))
+    Group::SortedSet.command("zpopmin", -2, Handler::Collection(|key, args| pop(key, args, End::Left, PAIRS)))
         .flags("write fast").key_specs(&[key("RW access delete")]).events('z', |log| log.updated("zpopmin"))
         .arguments("key [count:integer]").since("5.0.0")
         .complexity("O(M log N) for M members removed and a sorted set of N members")
         .summary("Remove and return one or more members of a sorted set, lowest scores first"),
-    Group::SortedSet.command("zpopmax", -2, Handler::Collection(|key, args| pop(key, args, true)))
+    Group::SortedSet.command("zpopmax", -2, Handler::Collection(|key, args| pop(key, args, End::Right, PAIRS)))
         .flags("write fast").key_specs(&[key("RW access delete")]).events('z', |log| log.updated("zpopmax"))
         .arguments("key [count:integer]").since("5.0.0")
         .complexity("O(M log N) for M members removed and a sorted set of N members")
@@ -30,21 +33,32 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Pick members of a sorted set uniformly at random, without removing them; a negative count allows repeats"),
 ];
 
-/// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores. If `is_zpopmax` is true,
-/// the command is `ZPOPMAX`, which takes the members with the highest scores instead.
-fn pop(key: &mut KeyView, args: &[&[u8]], is_zpopmax: bool) -> CommandResult {
+const PAIRS: RangeFormat = RangeFormat::Pairs(|member| Reply::Double(member.score()));
+
+/// The steps of `ZMPOP`. Unlike `ZPOPMIN` and `ZPOPMAX`, they reply with nested arrays in RESP2 too.
+pub(crate) const MPOP_MIN: CollectionCommand = CollectionCommand::internal("gyre.zmpopmin", |key, args| {
+    pop(key, args, End::Left, RangeFormat::Array(member_reply))
+});
+pub(crate) const MPOP_MAX: CollectionCommand = CollectionCommand::internal("gyre.zmpopmax", |key, args| {
+    pop(key, args, End::Right, RangeFormat::Array(member_reply))
+});
+
+fn member_reply(member: &Element) -> Reply {
+    Reply::Array(vec![Reply::bulk(member.name()), Reply::Double(member.score())])
+}
+
+/// `ZPOPMIN key [count]` and `ZPOPMAX key [count]`: removes and returns the members at `end`.
+fn pop(key: &mut KeyView, args: &[&[u8]], end: End, format: RangeFormat) -> CommandResult {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
         _ => return Err(CommandError::SYNTAX),
     };
     key.check_kind(KIND)?;
-    let popped = key.pop(KIND, if is_zpopmax { End::Right } else { End::Left }, count.unwrap_or(1));
-    Ok(match (members_reply(popped.iter().map(name_and_score), true), count) {
-        // Without a count, the member and its score form a flat array.
-        (Reply::Pairs(pair), None) => Reply::Array(pair.into_iter().flat_map(<[Reply; 2]>::from).collect()),
-        (pairs, _) => pairs,
-    })
+    match count {
+        Some(count) => key.pop_reply(KIND, end, count, format),
+        None => Ok(key.pop(KIND, end, 1).first().map_or(Reply::Array(Vec::new()), member_reply)),
+    }
 }
 
 /// `ZRANDMEMBER key [count [WITHSCORES]]`.

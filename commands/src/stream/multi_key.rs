@@ -10,7 +10,7 @@ use gyre_storage::ElementKind;
 
 use super::read::{self, StreamReadRequest};
 use crate::collection::CollectionCommand;
-use crate::environment::Wait;
+use crate::environment::{Wait, finish_attempt};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::gather::gather;
@@ -130,6 +130,7 @@ async fn attempt_or_block(
         group: request.group.map(|(group, _)| group),
         timeout: (ms > 0).then(|| Duration::from_millis(ms)),
     });
+    let attempt = async || finish_attempt(cx, args, attempt().await).await;
     let reply = cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?;
     Ok(reply.unwrap_or(Reply::NullArray))
 }

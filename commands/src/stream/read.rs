@@ -16,6 +16,7 @@ use crate::args::{is_keyword, parse_i64};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
 use crate::limits::{check_group_or_consumer_name, pending_entries_max};
+use crate::range_reply::RangeFormat;
 
 /// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
 /// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
@@ -115,8 +116,9 @@ pub(super) fn resolve_start(key: &KeyView, arg: &[u8]) -> Result<Id, CommandErro
 pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let &[start, count] = args else { return Err(CommandError::SYNTAX) };
     let (start, count) = (resolve_start(key, start)?, parse_count(count)?);
-    let entries = key.iter(ElementKind::StreamEntry, entry_count_up_to(key, start)).take(count);
-    Ok(array_or_nil(entries.map(to_reply).collect()))
+    let first = entry_count_up_to(key, start);
+    let entries = key.scan(ElementKind::StreamEntry, first..first.saturating_add(count));
+    if entries.len() == 0 { Ok(Reply::Null) } else { key.reply_with(entries, RangeFormat::Array(to_reply)) }
 }
 
 /// Looks up the group, and parses `start`. The returned ID is `None` if `start` is `>`, which requests new

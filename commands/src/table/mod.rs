@@ -105,6 +105,8 @@ const INTERNAL_COMMANDS: &[CollectionCommand] = &[
     stream::multi_key::NEWEST_ENTRY,
     stream::CONSUMER_COUNT,
     generic::object::ENCODING,
+    sorted_set::pop::MPOP_MIN,
+    sorted_set::pop::MPOP_MAX,
     crate::collection::SEED,
     crate::collection::DEFER,
 ];

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::outcome::Failure;
-use gyre_cluster::rmw::{self, BulkWrite, NewRow, RmwReply};
+use gyre_cluster::rmw::{self, BulkWrite, NewRow, OffloadedEffect, RmwReply};
 use gyre_commands::CommandError;
 use gyre_protocol::Reply;
 use gyre_storage::{BulkRows, KeyRef, SpillSpace, StorageError, Version, with_page_reads};
@@ -56,12 +56,15 @@ impl<S: Default> Attempt<S> {
         let (record, commands) = (self.write_set.borrow().get(key)?.clone(), commands.to_vec());
         let (now, writer_id) = (self.started_at().wall, host.inspect(|core| core.writer_id(key)));
         let apply = move |space: &_| Ok(rmw::apply_offloaded(&commands, &record, now, writer_id, space));
-        let (effect, bulk_write) = self.offload(host, apply).await?;
+        let OffloadedEffect { effect, bulk_write, long_reply } = self.offload(host, apply).await?;
         self.add_rows(host, key, effect.row.as_slice())?;
         if let Some(write) = bulk_write {
             self.write_bulk(host, key, write).await.ok()?;
         }
-        Some(effect.reply)
+        Some(match long_reply {
+            Some(reply) => RmwReply::Replies(vec![host.finish_reply(reply).await]),
+            None => effect.reply,
+        })
     }
 
     fn add_rows(

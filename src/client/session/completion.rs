@@ -17,6 +17,7 @@ use gyre_protocol::{Args, Reply, Resp, Writer};
 use gyre_storage::{KeyRef, Record, UnixMillis, with_cached_pages, with_page_reads};
 
 use crate::client::context::outcome_error;
+use crate::client::long_replies::send_if_deferred;
 use crate::client::pipeline::{Access, PendingCommand, RetainedRequest};
 use crate::client::render::ReplyShape;
 use crate::client::slowlog::{self, LoggedArguments};
@@ -143,37 +144,39 @@ impl Session {
     }
 
     /// Runs those commands of `chain` one at a time that have not run, according to `results`, because the first of
-    /// them needs a transaction. Then completes the whole chain, which begins at `sequence`.
+    /// them needs a transaction. Completes the whole chain, which begins at `sequence`.
     #[cold]
     fn finish_chain_in_task(
         &mut self,
         sequence: u32,
         chain: Box<RmwChain>,
-        mut results: Vec<CommandResult>,
+        results: Vec<CommandResult>,
         tick: &Tick<'_>,
     ) {
         self.pipeline.take_retained(sequence);
         let (cx, permit) = (CommandContext::new(tick.worker, self, false), Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
             let ((key, levels), (requests, last_rmw)) = (chain.target(), chain.steps());
-            let cx = CommandContext { db: key.db.into(), levels, ..cx };
+            let cx = CommandContext { db: key.db.into(), levels, accepts_deferred_reply: true, ..cx };
             cx.invalidate_key(key, UNKNOWN_VERSION).await;
-            for (result, request) in results.iter_mut().zip(&requests) {
-                if *result == Err(CommandError::NeedsOffload) {
-                    *result = execute(
-                        &cx,
-                        table::resolve(request.args()).expect("the command has started"),
-                        request,
-                    )
-                    .await;
+            let mut next = Some(sequence);
+            for (mut result, request) in results.into_iter().zip(&requests) {
+                if result == Err(CommandError::NeedsOffload) {
+                    let command = table::resolve(request.args()).expect("the command has started");
+                    result = execute(&cx, command, request).await;
                 }
+                let Some(sequence) = next.take() else { continue };
+                let reply = send_if_deferred(&cx, sequence, result.unwrap_or_else(Reply::from)).await;
+                cx.connections().with_session(cx.worker(), cx.connection_index, |session, tick| {
+                    next = session.complete_rmw(sequence, Ok(RmwReply::Replies(vec![Ok(reply)])), tick);
+                });
             }
             let last_result = match last_rmw {
                 Some(rmw) => cx.rmw(key.db, key.key, &rmw).await,
                 None => Err(MISSING_REPLY),
             };
             cx.connections().with_session(cx.worker(), cx.connection_index, |session, tick| {
-                match (session.complete_rmw(sequence, Ok(RmwReply::Replies(results)), tick), last_result) {
+                match (next, last_result) {
                     (Some(last), Ok(reply)) => _ = session.complete_rmw(last, Ok(reply), tick),
                     (next, result) => {
                         session.fail_chain(next, &result.err().unwrap_or(MISSING_REPLY).into(), tick);
@@ -364,8 +367,11 @@ fn evaluate_read(
         reply(record, request.arguments.args(), now)
     } else {
         let command = pending.command.collection_command().expect("any other read is on a collection");
-        match command.query(key_view(record, now, rand::random()), &Vec::from_iter(request.arguments.from(2)))
-        {
+        match command.query(
+            key_view(record, now, rand::random()),
+            None,
+            &Vec::from_iter(request.arguments.from(2)),
+        ) {
             Ok(QueryReply::Long(_)) => return None,
             Ok(QueryReply::Whole(reply)) => Ok(reply),
             Err(error) => Err(error),
