@@ -22,6 +22,7 @@ use gyre_cluster::wire::Malformed;
 use tokio::task::spawn_local;
 use tokio_util::io::poll_read_buf;
 
+use crate::client::commands::gyre::topology::log_wait_reasons;
 use crate::client::databases::is_client_db;
 use crate::client::registry::{AcceptedConnection, UnblockReason};
 use crate::client::settings::{ClientTracking, SessionSettings};
@@ -134,6 +135,7 @@ impl Clients for Connections {
                 Rc::clone(&self.expiry_poll_wakeup),
             ));
             spawn_local(acl_refresh::run(Rc::clone(worker), Arc::clone(&self.shared)));
+            spawn_local(log_wait_reasons(Arc::clone(worker.node())));
             spawn_local(rpc::fetch_topology(Rc::clone(worker)));
         }
     }

@@ -36,8 +36,8 @@ use gyre_cluster::paxos::{PaxosRejection, ProposalStatus};
 use gyre_cluster::repair::RepairError;
 use gyre_cluster::rmw::RmwReply;
 use gyre_cluster::tombstone_gc::member_expiry::ExpiryVote;
-use gyre_cluster::topology::{Plan, Topology, TransitionPhase};
-use gyre_storage::{EvictionSample, KeyRef};
+use gyre_cluster::topology::{Plan, Topology};
+use gyre_storage::{EvictionSample, KeyRef, SlotRange};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
@@ -289,6 +289,9 @@ impl ControlShell {
                     worker.step(|tick| tick.core.set_disk_full(peer, !has_free_space));
                 });
             }
+            ControlEffect::OrphansDeleted => {
+                spawn_local(reclaim_foreign_slots(Arc::clone(node)));
+            }
             ControlEffect::HintTargets { holder, hint_targets } => {
                 node.on_every_worker(move |worker| {
                     worker.step(|tick| tick.core.set_hint_targets(holder, hint_targets.clone()));
@@ -367,6 +370,19 @@ async fn evict(worker: Rc<Worker>, victims: Vec<EvictionSample>) {
     worker.node().notify_control(ControlInput::Evicted { key_count: evicted_keys });
 }
 
+/// Frees the disk space of the slots that `node` does not replicate.
+async fn reclaim_foreign_slots(node: Arc<Node>) {
+    let reclaim = move || {
+        let ring = node.ring();
+        let ranges = ring.ranges().filter(|range| !range.replicas.contains(&node.id));
+        node.reclaimer.reclaim_ranges(
+            &node.store,
+            ranges.map(|range| SlotRange { first: range.first, last: range.last }.prefixes()),
+        );
+    };
+    blocking(reclaim).await;
+}
+
 /// Tells every worker whether the failure detector considers `peer` up or down. `down_cause` is the reason
 /// why the peer is down, or `None` if it is up.
 fn set_peer_liveness(node: &Node, peer: NodeId, down_cause: Option<DownCause>) {
@@ -441,23 +457,14 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
 /// the *owners* (the nodes that have tokens on the ring) decide by Paxos for one epoch: the ring and, during
 /// a ring transition, the current step.
 async fn install_plan(node: Arc<Node>, plan: Plan) {
-    let (epoch, nodes_on_ring) = (plan.epoch, plan.layout.owners.len());
-    let step = plan.phase().map_or("done", TransitionPhase::name);
     let installation = blocking(move || {
         node.install_topology(|current| {
             let current = current?;
             (plan > current.plan).then(|| Topology { plan, ..current.clone() })
         })
     });
-    match installation.await {
-        Ok(true) => tracing::info!(
-            epoch,
-            step,
-            nodes_on_ring,
-            "the cluster has agreed on the next step of the ring transition"
-        ),
-        Ok(false) => {}
-        Err(error) => maintenance::log_error(&error, "store the topology"),
+    if let Err(error) = installation.await {
+        maintenance::log_error(&error, "store the topology");
     }
 }
 

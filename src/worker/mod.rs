@@ -24,6 +24,7 @@ pub mod reclamation;
 pub mod shell;
 mod start;
 pub mod tick;
+mod topology_log;
 pub mod wait_queues;
 
 use std::cell::{Cell, OnceCell, RefCell};

@@ -428,6 +428,7 @@ impl Node {
         if (*current).as_ref().is_none_or(|current| current.settings != topology.settings) {
             self.config.rcu(|config| config.with_cluster_settings(&topology.settings));
         }
+        current.iter().for_each(|current| super::topology_log::log_changes(current, &topology));
         self.rings.store(rings);
         self.topology.store(Arc::new(Some(topology)));
         self.on_every_worker(Worker::topology_changed);

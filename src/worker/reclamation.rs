@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use gyre_storage::tree::PrefixRange;
 use gyre_storage::{CompactionRange, StorageError, Store};
 use parking_lot::{Condvar, Mutex};
 
@@ -54,6 +55,22 @@ impl Reclaimer {
         if !status.is_running {
             *status = CompactionStatus { is_running: true, ..CompactionStatus::default() };
             self.wakeup.notify_all();
+        }
+    }
+
+    /// Requests a forced pass if `deleted_ranges` take a noticeable share of `store`. An automatic pass tolerates more
+    /// garbage than one new node takes over. May block.
+    pub fn reclaim_ranges(&self, store: &Store, deleted_ranges: impl Iterator<Item = PrefixRange>) {
+        const STORE_DIVISOR: u64 = 64;
+        // After a failure, the sizes merely exclude the memtables.
+        let _ = store.flush_memtables();
+        let bytes: u64 = deleted_ranges.map(|range| store.disk_bytes(range)).sum();
+        if bytes >= GARBAGE_BYTES_MIN.max(store.stats().engine.table_bytes / STORE_DIVISOR) {
+            tracing::info!(
+                bytes,
+                "compacting the store to free the space of slots that have moved to other nodes"
+            );
+            self.request_compaction();
         }
     }
 

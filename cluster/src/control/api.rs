@@ -213,6 +213,8 @@ pub enum ControlEffect {
     },
     /// Notify every coordinator whether the peer has free disk space.
     PeerDiskSpace { peer: NodeId, has_free_space: bool },
+    /// The slots that this node has given away were deleted. A compaction would free their space.
+    OrphansDeleted,
     /// Notify every coordinator that `holder`, which may be this node, now holds hints for the nodes in
     /// `hint_targets`.
     HintTargets { holder: NodeId, hint_targets: HintTargetSet },

@@ -1,4 +1,4 @@
-//! Drives tombstone GC and member expiry, and keeps this node's retention floor up to date.
+//! Drives tombstone GC and member expiry.
 //!
 //! The *retention floor* is the timestamp of the oldest data that a node holds for other nodes, such as
 //! hints. A tombstone must be kept if it is newer than the floor of at least one node. Otherwise that node
@@ -14,28 +14,18 @@ use std::time::Duration;
 use gyre_storage::Hlc;
 
 use super::timers::Task;
-use super::{
-    Control, ControlContext, ControlEffect, ControlEvent, JobResult, NEVER, StorageJob, ok_or_log, send,
-};
+use super::{Control, ControlContext, ControlEffect, ControlEvent, JobResult, StorageJob, ok_or_log, send};
 use crate::gossip::TopologyFingerprint;
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::time::{MonoMicros, millis};
 use crate::tombstone_gc::member_expiry::{MemberExpiryEffect, ObservedMember};
-use crate::tombstone_gc::retention::NodeAndActor;
-use crate::tombstone_gc::{GcEffect, TombstoneGc, is_fully_repaired};
+use crate::tombstone_gc::{GcEffect, TombstoneGc};
 use crate::wire::Malformed;
 
 /// Interval at which this node checks which members are down, and whether tombstone GC can run.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The retention floor is recomputed this many times per grace period.
-const FLOOR_UPDATES_PER_GRACE_PERIOD: u32 = 24;
-/// Minimum interval between two computations of the retention floor.
-const FLOOR_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// Orphaned rows are deleted once they are older than the grace period divided by this number. A row is
-/// orphaned if this node is not a replica of the row's key, has no hint for that key, and has not marked the
-/// key's slot for repair.
-const ORPHAN_AGE_DIVISOR: u32 = 2;
+
 /// Minimum interval between log messages about a change in the nodes that block tombstone GC.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -102,39 +92,10 @@ impl Control {
             (JobResult::Purged(steps), Some(gc)) => {
                 gc.on_purged(now, elapsed, ok_or_log(steps, "purge tombstones", &mut self.effects));
             }
-            (JobResult::RetentionFloor(retention_floor), _) => {
-                let retention_floor =
-                    ok_or_log(retention_floor, "scan the data held for other nodes", &mut self.effects);
-                self.retention_floor = retention_floor.unwrap_or(self.retention_floor);
-                let interval = (context.settings.tombstone_grace / FLOOR_UPDATES_PER_GRACE_PERIOD)
-                    .max(FLOOR_INTERVAL_MIN);
-                self.timers.schedule(Task::RetentionFloor, now + interval);
-            }
+
             _ => {}
         }
         self.timers.schedule_soon(Task::TombstoneGc, now);
-    }
-
-    /// Recomputes the retention floor. A node that started with an empty disk first has to complete
-    /// anti-entropy for all of its slots with every other replica of those slots. Until then the node may
-    /// lack data, so it neither computes a floor nor gossips one to its peers.
-    pub(super) fn update_retention_floor(&mut self, context: &ControlContext) -> MonoMicros {
-        let node = self.options.node;
-        let has_complete_data =
-            || is_fully_repaired(self.repair.verified_times(), &self.ring, &self.expired_members, node);
-        if !self.can_run_gc(context) || !has_complete_data() {
-            return context.now.mono + FLOOR_INTERVAL_MIN;
-        }
-        let hlc = self.clock.mark(context.now.wall);
-        let orphan_age_ms = millis(context.settings.tombstone_grace / ORPHAN_AGE_DIVISOR);
-        self.effects.push(ControlEffect::Job(StorageJob::ComputeRetentionFloor {
-            ring: Arc::clone(&self.ring),
-            holder: NodeAndActor { node, actor: self.options.actor.clone() },
-            hlc,
-            delete_before: Hlc::from_millis(hlc.millis().saturating_sub(orphan_age_ms)),
-        }));
-        // Rescheduled when the job completes.
-        NEVER
     }
 
     /// Tracks how long members have been down. Marks a member as expired once all other members agree that it
@@ -169,7 +130,7 @@ impl Control {
     /// Whether tombstone GC can run: it is enabled, the cluster exists, this node has checked its clock
     /// against its peers' clocks, and the store has not failed. Tombstone GC is disabled if the grace period
     /// is longer than the time that has passed since the Unix epoch.
-    fn can_run_gc(&self, context: &ControlContext) -> bool {
+    pub(super) fn can_run_gc(&self, context: &ControlContext) -> bool {
         let is_gc_enabled = context.now.wall.0 > millis(context.settings.tombstone_grace);
         is_gc_enabled
             && self.topology.is_some()

@@ -1,6 +1,7 @@
 //! Storage operations of the control plane that may block on disk I/O.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use gyre_storage::{
     GcWatermark, Hint, HintExpiryPass, Hlc, MeasureRequest, MeasuredPage, PurgeStep, Slot, SlotSet,
@@ -100,6 +101,8 @@ pub enum StorageJob {
         /// Orphaned rows older than this are deleted. A row is *orphaned* if this node is not a replica of
         /// its key and has no hint for that key.
         delete_before: Hlc,
+        /// Set when `ring` becomes outdated.
+        is_canceled: Arc<AtomicBool>,
     },
     /// Persist how long members have been down.
     SaveDowntimes(Vec<u8>),
@@ -193,13 +196,20 @@ impl StorageJob {
                 JobResult::WatermarksRaised(store.raise_gc_watermarks(&watermarks))
             }
             StorageJob::Purge { slots, keys_max } => JobResult::Purged(store.purge_slots(&slots, keys_max)),
-            StorageJob::ComputeRetentionFloor { ring, holder, hlc, delete_before } => {
+            StorageJob::ComputeRetentionFloor { ring, holder, hlc, delete_before, is_canceled } => {
                 // `oldest_logged_timestamp` reads the transaction intents, and must run before
                 // `compute_floor` reads the hints. Applying an intent removes the intent and may create a
                 // hint. If the hints were read first and an intent were applied between the two reads,
                 // neither read would see that transaction's rows.
                 let retention_floor = |oldest_intent: Hlc| {
-                    retention::compute_floor(store, &ring, &holder, hlc.min(oldest_intent), delete_before)
+                    retention::compute_floor(
+                        store,
+                        &ring,
+                        &holder,
+                        hlc.min(oldest_intent),
+                        delete_before,
+                        &is_canceled,
+                    )
                 };
                 JobResult::RetentionFloor(
                     TransactionTable::oldest_logged_timestamp(store).and_then(retention_floor),

@@ -21,6 +21,7 @@ mod eviction;
 mod gc;
 mod job;
 mod maintenance;
+mod orphans;
 mod pacer;
 mod peers;
 mod replicas;
@@ -45,6 +46,7 @@ use clocks::ClockComparison;
 pub use job::{JobResult, StorageJob};
 use job::{META_DOWNTIMES, META_VERIFIED_TIMES};
 use maintenance::Maintenance;
+use orphans::OrphanCleanup;
 use pacer::Pacer;
 pub use pacer::{ForegroundCounts, SLOW_COMMAND_US};
 use peers::PeerAvailability;
@@ -66,7 +68,7 @@ use crate::time::{MonoMicros, Now};
 use crate::tombstone_gc::TombstoneGc;
 use crate::tombstone_gc::member_expiry::DowntimeTracker;
 use crate::topology::Topology;
-use crate::transition::TransitionCore;
+use crate::transition::{TransitionCore, nodes_that_copy_data};
 use crate::wire::Malformed;
 
 /// The deadline of a task that has nothing to do until an input schedules it again.
@@ -92,6 +94,8 @@ pub struct Control {
     /// The replicas of each slot, including the nodes that will become replicas when the ring transition in
     /// progress completes. Empty until the node belongs to a cluster.
     ring: Arc<Ring>,
+    /// The nodes that receive data in the current ring transition.
+    streaming_targets: BTreeSet<NodeId>,
     /// The members that the topology marks as *expired*: they have been down for so long that tombstone GC no
     /// longer waits for them.
     expired_members: BTreeSet<NodeId>,
@@ -121,6 +125,7 @@ pub struct Control {
     /// The *retention floor*: the timestamp of the oldest data, such as hints, that this node holds for other
     /// nodes. Zero while unknown.
     retention_floor: Hlc,
+    orphan_cleanup: OrphanCleanup,
     /// How long each of the other members has been down.
     downtimes: DowntimeTracker,
     transition: TransitionCore,
@@ -174,6 +179,7 @@ impl Control {
             clock_comparison: ClockComparison::new(clock.skew_ms_max(), now),
             bootstrap: None,
             topology: None,
+            streaming_targets: BTreeSet::new(),
             expired_members: BTreeSet::new(),
             gossip: None,
             peer_views: Vec::new(),
@@ -196,6 +202,7 @@ impl Control {
             gc: None,
             gc_blockers_logged: (now, Vec::new()),
             retention_floor: Hlc::ZERO,
+            orphan_cleanup: OrphanCleanup::default(),
             downtimes: downtimes.unwrap_or_else(|| {
                 DowntimeTracker::new(node, None, now).expect("an empty record cannot be malformed")
             }),
@@ -321,11 +328,14 @@ impl Control {
 
     fn set_topology(&mut self, context: &mut ControlContext, topology: Box<Topology>, ring: Arc<Ring>) {
         self.expired_members = topology.expired_members();
+        if self.topology.as_ref().is_none_or(|current| current.plan != topology.plan) {
+            self.orphan_cleanup.on_plan_changed();
+            self.streaming_targets =
+                topology.plan.transition.iter().flat_map(|_| nodes_that_copy_data(&ring)).collect();
+        }
         self.ring = Arc::clone(&ring);
-        self.hints.set_ring(Arc::clone(&ring));
-        self.with_repair(context, |repair, now, _, core_effects| {
-            repair.set_ring(now, ring, core_effects);
-        });
+        self.hints.set_ring(ring);
+        self.pass_ring_to_repair(context);
         self.repair.set_expired_members(self.expired_members.clone());
         self.topology = Some(topology);
         self.bootstrap = None;
@@ -335,8 +345,6 @@ impl Control {
         // changed.
         self.compare_clocks(context);
         self.update_gossip_members(context);
-        let members = self.ring.members().to_vec();
-        members.into_iter().for_each(|member| self.on_peer_changed(context, member));
     }
 
     fn receive(&mut self, context: &ControlContext, from: NodeId, bytes: &[u8]) {
@@ -393,7 +401,8 @@ impl Control {
             | JobResult::VerifiedTimesSaved(..) => {
                 self.on_repair_job_done(context, job_result, elapsed);
             }
-            JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {
+            JobResult::RetentionFloor(floor) => self.on_orphans_scanned(context, floor, elapsed),
+            JobResult::WatermarksRaised(..) | JobResult::Purged(..) => {
                 self.on_gc_job_done(context, job_result, elapsed);
             }
             JobResult::DataSizeMeasured(page) => self.on_page_read(context, page),

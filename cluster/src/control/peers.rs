@@ -68,6 +68,22 @@ impl Control {
         self.on_peer_changed(context, peer);
     }
 
+    /// A node with a full disk cannot store many rows, so it normally takes no part in anti-entropy. It still streams
+    /// to new replicas that have space, because that is how it regains space.
+    fn can_repair_with(&self, peer: NodeId) -> bool {
+        let Some(state) = self.peers.get(&peer).filter(|state| state.is_linked && !state.is_down) else {
+            return false;
+        };
+        let streams =
+            |from, to| self.streaming_targets.contains(&to) && !self.streaming_targets.contains(&from);
+        match (self.store.is_full(), state.is_disk_full) {
+            (false, false) => true,
+            (true, false) => streams(self.options.node, peer),
+            (false, true) => streams(peer, self.options.node),
+            (true, true) => false,
+        }
+    }
+
     /// Notifies hinted handoff and anti-entropy whether `peer` is available to send and receive rows.
     pub(super) fn on_peer_changed(&mut self, context: &ControlContext, peer: NodeId) {
         let is_available = self.is_available(peer);
@@ -76,9 +92,7 @@ impl Control {
         } else {
             self.hints.peer_down(context.now.mono, peer);
         }
-        // Suspend anti-entropy while this node's own disk is full, because the node could not store the rows
-        // that it would receive.
-        let can_repair = is_available && !self.store.is_full();
+        let can_repair = self.can_repair_with(peer);
         self.with_repair(context, |repair, now, _, core_effects| {
             if can_repair { repair.peer_up(peer) } else { repair.peer_down(now, peer, core_effects) }
         });

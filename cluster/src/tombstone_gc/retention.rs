@@ -16,6 +16,8 @@
 //! the key. In that case `compute_floor` switches the node to a new actor ID. The node then no longer needs
 //! the cell, and the next call of `compute_floor` can delete the rows.
 
+use std::sync::atomic::AtomicBool;
+
 use gyre_storage::{Hlc, Record, SLOTS, Slot, SlotRange, StorageError, Store};
 
 use crate::actor::{Actor, has_own_cell};
@@ -33,7 +35,7 @@ pub struct NodeAndActor {
 /// Computes the retention floor of a node. The result is at most `clock`, which is the time of the node's
 /// hybrid logical clock at the start of the call. The result is [`Hlc::ZERO`] while the node has a repair
 /// mark on a slot of which it is not a replica, because the age of the missed rows is then unknown. Also
-/// deletes orphaned rows older than `delete_before`.
+/// deletes orphaned rows older than `delete_before`. Once `is_canceled` is set, stops and returns [`Hlc::ZERO`].
 ///
 /// This function scans all slots of which the node is not a replica, so call it on a thread that may block.
 pub fn compute_floor(
@@ -42,6 +44,7 @@ pub fn compute_floor(
     local: &NodeAndActor,
     clock: Hlc,
     delete_before: Hlc,
+    is_canceled: &AtomicBool,
 ) -> Result<Hlc, StorageError> {
     let is_non_replica_slot = |slot: Slot| !ring.is_replica(local.node, slot);
     if store.repair_marks()?.iter().any(|&(slot, _)| is_non_replica_slot(slot)) {
@@ -63,7 +66,8 @@ pub fn compute_floor(
             .unwrap_or(SLOTS);
         if is_non_replica_slot(slot) {
             let range = SlotRange { first: slot, last: end - 1 }.prefixes();
-            oldest_timestamp = oldest_timestamp.min(store.delete_orphaned_rows(range, &mut may_delete)?);
+            oldest_timestamp =
+                oldest_timestamp.min(store.delete_orphaned_rows(range, is_canceled, &mut may_delete)?);
         }
         slot = end;
     }

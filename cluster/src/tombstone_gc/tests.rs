@@ -494,7 +494,7 @@ fn a_non_replica_deletes_an_old_record_unless_a_hint_refers_to_it_or_the_current
     put(&non_replica_keys[0], 2, None, None);
     let local = &NodeAndActor { node: NodeId(1), actor: Actor::new(9) };
     let floor_at = |at_ms: u64, delete_before_ms: u64| {
-        compute_floor(&store, &ring, local, clock(at_ms), clock(delete_before_ms)).unwrap()
+        compute_floor(&store, &ring, local, clock(at_ms), clock(delete_before_ms), &false.into()).unwrap()
     };
     assert_eq!(floor_at(10, 2), clock(2), "the row is too recent to delete");
     assert_eq!(floor_at(10, 3), clock(10));

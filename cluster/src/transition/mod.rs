@@ -41,6 +41,7 @@ use crate::time::MonoMicros;
 use crate::topology::{Layout, Plan, Topology};
 
 pub use next::BlockedReason;
+pub use streaming::nodes_that_copy_data;
 
 /// Default limit on the number of records per second that a node sends and receives while streaming.
 pub const STREAMING_RATE_DEFAULT: u32 = 1_000_000;

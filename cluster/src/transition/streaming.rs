@@ -63,7 +63,7 @@ pub(super) fn streaming_progress(
 }
 
 /// The nodes, up or down, that must run anti-entropy for some slot.
-pub(super) fn nodes_that_copy_data(joint_ring: &Ring) -> BTreeSet<NodeId> {
+pub fn nodes_that_copy_data(joint_ring: &Ring) -> BTreeSet<NodeId> {
     nodes_where(joint_ring, must_stream)
 }
 

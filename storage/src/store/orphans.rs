@@ -1,5 +1,7 @@
 //! Deletes the rows of slots that the node does not replicate, in bounded memory whatever the size of a key.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use super::Store;
 use super::hints::delete_rows;
 use crate::batch::Batch;
@@ -24,14 +26,19 @@ const PAGE_BYTES: usize = 256 << 10;
 impl Store {
     /// Deletes each key in `range` for which `may_delete` returns `true`, unless a hint names it. `may_delete` may
     /// receive a record without its string or its elements. Returns the timestamp of the oldest remaining row, or the
-    /// maximum timestamp if there is none. Blocks for as long as it takes to read the range.
+    /// maximum timestamp if there is none. Blocks for as long as it takes to read the range, unless `is_canceled` is set, in
+    /// which case the result is [`Hlc::ZERO`].
     pub fn delete_orphaned_rows(
         &self,
         range: PrefixRange,
+        is_canceled: &AtomicBool,
         mut may_delete: impl FnMut(&Record) -> bool,
     ) -> Result<Hlc, StorageError> {
         let (mut next, mut oldest_timestamp) = (Some(range.from), Hlc(u64::MAX));
         while let Some(from) = next {
+            if is_canceled.load(Ordering::Acquire) {
+                return Ok(Hlc::ZERO);
+            }
             let (visibility, mut page, mut bytes) = (self.visibility(), Vec::new(), 0);
             let spec = ScanSpec { db: None, from, end: range.end, detail: Detail::Digest(&visibility) };
             next = scan::for_each_key(self.engine.as_ref(), spec, &|_, _| true, &mut |scanned| {

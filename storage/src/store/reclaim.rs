@@ -35,6 +35,11 @@ impl Store {
         })
     }
 
+    /// The space that the rows of `range`, including deleted ones, take in SST files. May block.
+    pub fn disk_bytes(&self, range: PrefixRange) -> u64 {
+        garbage::disk_bytes(self.engine.as_ref(), range)
+    }
+
     /// Estimates how many bytes [`Store::reclaim`] would free in `range`. Reads eight samples of about 128 KiB,
     /// whose positions depend on `seed`, which must be uniformly distributed over all 64 bits. May block.
     pub fn estimate_garbage(&self, range: CompactionRange, seed: u64) -> Result<u64, StorageError> {

@@ -200,6 +200,7 @@ impl Node {
                 env.rows_repaired += stats.rows_pulled + stats.rows_pushed;
                 env.repair_sessions += u64::from(error.is_none());
             }
+            ControlEffect::OrphansDeleted => {}
             ControlEffect::Dial { .. } | ControlEffect::Join { .. } | ControlEffect::Exit(_) => {
                 unreachable!("simulated nodes start as cluster members")
             }

@@ -389,6 +389,7 @@ fn tombstone_gc_keeps_tombstones_that_are_newer_than_the_rows_of_an_intent() {
             holder: local_node.clone(),
             hlc,
             delete_before: Hlc::ZERO,
+            is_canceled: Default::default(),
         })
         .run(&store)
         {

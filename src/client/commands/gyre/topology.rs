@@ -1,12 +1,14 @@
 //! `GYRE TOPOLOGY`: shows, starts and cancels ring transitions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use gyre_cluster::control::ControlStatus;
 use gyre_cluster::gossip::Liveness;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::{Directive, Member, MemberState, Topology, TransitionPhase};
-use gyre_cluster::transition::TransitionProgress;
+use gyre_cluster::transition::{TransitionProgress, nodes_that_copy_data};
 use gyre_commands::args::{is_keyword, number, parse_text};
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
@@ -206,13 +208,59 @@ fn find_member<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, St
     }
 }
 
+/// Whether a ring transition is in progress, or is about to start.
+fn is_changing(control: &ControlStatus, topology: &Topology) -> bool {
+    topology.plan.transition.is_some()
+        || control.transition_blocked_reason.is_none()
+            && !topology.desired_layout().is_same_ring(&topology.plan.layout)
+}
+
+/// What a requested ring transition is waiting for.
+fn wait_reason(node: &Node, control: &ControlStatus, topology: &Topology) -> Option<String> {
+    let mut reasons = Vec::from_iter(
+        missing_majority_reason(node, topology)
+            .or_else(|| unconfirmed_failure_reason(control, topology))
+            .filter(|_| is_changing(control, topology))
+            .or_else(|| control.transition_blocked_reason.as_ref().map(ToString::to_string)),
+    );
+    if topology.plan.transition.is_some() {
+        let targets = nodes_that_copy_data(&node.rings.load().joint);
+        reasons.extend(topology.current_members().filter_map(|Member { id, client_addr, .. }| {
+            let problem = match (*id == node.id || node.peers.is_up(*id), node.is_disk_full(*id)) {
+                (false, _) => "is down",
+                (true, true) if targets.contains(id) => "cannot receive data, because its disk is full",
+                (true, true) => "streams with a full disk",
+                (true, false) => return None,
+            };
+            Some(format!("{client_addr} {problem}"))
+        }));
+    }
+    (!reasons.is_empty()).then(|| reasons.join("; "))
+}
+
+/// Logs what a ring transition is waiting for, whenever that changes. Never returns.
+pub async fn log_wait_reasons(node: Arc<Node>) {
+    const INTERVAL: Duration = Duration::from_secs(5);
+    let mut logged_reason = None;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let reason = (**node.topology.load())
+            .as_ref()
+            .and_then(|topology| wait_reason(&node, &node.control_status.load(), topology));
+        if reason.is_some() && reason != logged_reason {
+            tracing::info!(reason, "the ring transition is waiting");
+        }
+        logged_reason = reason;
+    }
+}
+
 /// A one-line description of the current ring transition: its step, its progress, and what it is waiting for.
 /// If a transition has been requested but cannot start, returns the reason instead. Returns `None` if no
 /// transition is in progress or blocked.
 pub fn describe_transition(node: &Node) -> Option<String> {
     let (topology, control) = (node.topology.load(), node.control_status.load());
     let topology = (**topology).as_ref()?;
-    let blocked_reason_text = control.transition_blocked_reason.as_ref().map(ToString::to_string);
+    let blocked_reason_text = wait_reason(node, &control, topology);
     let Some(step) = topology.plan.phase() else { return blocked_reason_text };
     let node_progress = topology.members.keys().map(|&id| progress(node, &control, topology.plan.epoch, id));
     let node_progress: Vec<TransitionProgress> =
@@ -243,13 +291,7 @@ fn status(node: &Node) -> Reply {
     let plan = &topology.plan;
     let step = plan.phase().map_or("none", TransitionPhase::name);
     let desired_layout = topology.desired_layout();
-    let is_desired_ring = desired_layout.is_same_ring(&plan.layout);
-    let is_changing =
-        plan.transition.is_some() || (!is_desired_ring && control.transition_blocked_reason.is_none());
-    let wait_reason = missing_majority_reason(node, topology)
-        .or_else(|| unconfirmed_failure_reason(&control, topology))
-        .filter(|_| is_changing)
-        .or_else(|| control.transition_blocked_reason.as_ref().map(ToString::to_string));
+
     // Anti-entropy is sure to complete only if all replicas are up.
     let is_restoring = topology.current_members().any(|member| node.has_incomplete_slots(member.id))
         && topology.current_members().all(|member| member.id == node.id || node.peers.is_up(member.id));
@@ -274,9 +316,9 @@ fn status(node: &Node) -> Reply {
     Reply::map([
         ("epoch", number(plan.epoch)),
         ("step", Reply::text(step)),
-        ("changing", Reply::Boolean(is_changing)),
+        ("changing", Reply::Boolean(is_changing(&control, topology))),
         ("restoring", Reply::Boolean(is_restoring)),
-        ("waiting", wait_reason.map_or(Reply::Null, Reply::text)),
+        ("waiting", wait_reason(node, &control, topology).map_or(Reply::Null, Reply::text)),
         ("replication-factor", number(u64::from(plan.layout.replication_factor))),
         ("requested-replication-factor", number(u64::from(desired_layout.replication_factor))),
         ("nodes", Reply::Array(nodes.collect())),
