@@ -33,8 +33,8 @@ pub enum NodeError {
     /// into a new store, is not possible, because only a running node can perform one.
     #[error(
         "{reason}\nIf other nodes have replicas of this node's data, move {dir} away and start this node \
-         with the same settings, and with its previous ID as `--node-id` (`gyre status` on another node \
-         shows the ID). The node then restores its data from the other replicas. If there are no other \
+         with the same settings. If its address has changed, give its previous ID as `--node-id` (`gyre status \
+         --json` on another node shows the ID). The node then restores its data from the other replicas. If there are no other \
          replicas, restore the directory from a copy.",
         dir = dir.display()
     )]

@@ -30,8 +30,8 @@ use crate::{files, identity, logging, net};
 enum ExitReason {
     /// The node received SIGTERM or SIGINT.
     Signal,
-    /// The node is an expired member (it was down for longer than `tombstone-grace`), so it must restart in a
-    /// new process, with an empty store ([`rejoin`]).
+    /// The node must restart in a new process: it is an expired member ([`rejoin`]), or has adopted the ID of a
+    /// member that has lost its disk.
     MustRejoin,
 }
 

@@ -48,7 +48,8 @@
 //! the topology to it. The node sees that it is listed as an owner of slots although its disk is empty, and
 //! concludes that it has lost its data. The node reclaims its membership with an incarnation number higher
 //! than the one in the topology ([`Topology::admit`]), and [`BootstrapEffect::Join`] then reports the loss of
-//! the disk. A node that returns under a different ID is simply a new node.
+//! the disk. A node that returns at its old address with a random ID is told its old one
+//! ([`reject_duplicate_address`]).
 //!
 //! If a proposer and its disk are lost permanently, a promise to that proposer stays binding until the
 //! operator removes the data directory of the node that gave the promise. That directory holds no data yet.
@@ -62,7 +63,7 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::admission::handle_fresh_node;
+pub use self::admission::{handle_fresh_node, reject_duplicate_address};
 pub use self::api::{BootstrapEffect, BootstrapEvent, BootstrapOptions, Promise, WaitReason};
 use self::attempt::{Attempt, SettlingTracker};
 pub use self::message::{

@@ -5,8 +5,11 @@
 //! send gigabytes in a cluster of a thousand nodes.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
-use gyre_cluster::bootstrap::{BootstrapMessage, BootstrapOptions, handle_fresh_node};
+use gyre_cluster::bootstrap::{
+    AdmissionError, BootstrapMessage, BootstrapOptions, handle_fresh_node, reject_duplicate_address,
+};
 use gyre_cluster::coordinator::{LinkId, Shell};
 use gyre_cluster::handshake::AuthenticatedPeer;
 use gyre_cluster::message::Message;
@@ -85,6 +88,22 @@ pub(super) fn join(node: &Node, topology: Topology, rejoin_incarnation: Option<u
     }
 }
 
+/// Handles the rejection of this node, whose data directory is empty. If it has the address of a member, and no
+/// configured ID, it restarts with that member's ID, and rebuilds the member's data from the other replicas.
+pub(super) fn handle_rejection(node: &Node, error: &AdmissionError) {
+    let (AdmissionError::AddressInUse { id }, None) = (error, node.config.load().node_id) else {
+        return node.stop_with_error(&format!("this node cannot join the cluster: {error}"));
+    };
+    if let Err(error) = node.store.meta_put_or_fail(identity::META_NODE_ID, &id.0.to_be_bytes()) {
+        return node.stop_with_error(&format!("cannot store the node ID: {error}"));
+    }
+    if !node.must_rejoin.swap(true, Ordering::AcqRel) {
+        tracing::warn!(%id, "a member has this node's address, but the data directory is empty: restarting with its ID");
+        // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
+        let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
+    }
+}
+
 /// Handles a bootstrap message from a new node, on a node that is already a cluster member.
 pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, bytes: &[u8]) {
     let message = match BootstrapMessage::decode(bytes) {
@@ -96,6 +115,10 @@ pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, by
     let mut reply = None;
     let install_result = worker.node().install_topology(|current| {
         let mut topology = current?.clone();
+        if let Some(rejection) = reject_duplicate_address(&topology, &message) {
+            reply = Some(rejection);
+            return None;
+        }
         let (changes, response) = handle_fresh_node(&mut topology, from, &message);
         reply = response;
         changes.any().then_some(topology)

@@ -309,6 +309,7 @@ impl ControlShell {
             ControlEffect::Join { topology, rejoin_incarnation } => {
                 bootstrap::join(node, *topology, rejoin_incarnation);
             }
+            ControlEffect::Rejected(error) => bootstrap::handle_rejection(node, &error),
             ControlEffect::Exit(reason) => node.stop_with_error(&reason),
             ControlEffect::Fence { epoch, is_forced } => {
                 spawn_local(fence(Arc::clone(node), epoch, is_forced));

@@ -1,9 +1,9 @@
 //! How a cluster member takes part in bootstrap: it replies to *fresh* nodes, which are nodes that do not
 //! belong to a cluster yet.
 
-use super::BootstrapMessage;
+use super::{AdmissionError, BootstrapMessage};
 use crate::node::NodeId;
-use crate::topology::{Topology, TopologyChanges};
+use crate::topology::{MemberState, Topology, TopologyChanges};
 
 /// Handles a bootstrap message on a cluster member. Returns the changes made to `topology`, and the reply.
 /// The changes must be durable before the reply is sent.
@@ -39,4 +39,15 @@ pub fn handle_fresh_node(
         },
         _ => (TopologyChanges::default(), None),
     }
+}
+
+/// The reply to `message` if it asks to admit a new node at the peer address of a member that is to stay. That member
+/// cannot be running, and a ring transition would wait for it.
+pub fn reject_duplicate_address(topology: &Topology, message: &BootstrapMessage) -> Option<BootstrapMessage> {
+    let BootstrapMessage::RequestAdmission { member: new } = message else { return None };
+    let is_staying =
+        |id| matches!(topology.member_state(id), Some(MemberState::Active | MemberState::Joining));
+    let old = topology.members.values().find(|old| old.peer_addr == new.peer_addr && is_staying(old.id))?;
+    (!topology.members.contains_key(&new.id))
+        .then_some(BootstrapMessage::Rejected(AdmissionError::AddressInUse { id: old.id }))
 }

@@ -114,6 +114,11 @@ pub enum AdmissionError {
     /// The cluster has reached its maximum number of members.
     #[error("the cluster has reached its maximum number of members")]
     ClusterFull,
+    /// The member `id` has the same peer address, so the node is presumably that member, and has lost its disk.
+    #[error(
+        "member {id} has the same peer address; remove --node-id to take its place, or use another address"
+    )]
+    AddressInUse { id: NodeId },
     /// The node holds data from a previous cluster, so it cannot join the existing cluster, whose ID is
     /// `cluster`.
     #[error(

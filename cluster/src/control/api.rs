@@ -10,7 +10,7 @@ use super::bootstrap::SeedEvent;
 use super::job::{JobResult, StorageJob};
 use super::pacer::ForegroundCounts;
 use crate::actor::Actor;
-use crate::bootstrap::BootstrapOptions;
+use crate::bootstrap::{AdmissionError, BootstrapOptions};
 use crate::clock::agreement::{ClockVerdict, Skew};
 use crate::evict::{DataLimit, EvictionStatus};
 use crate::gossip::{DownCause, GossipSettings, HintTargetSet, PeerView};
@@ -215,6 +215,8 @@ pub enum ControlEffect {
     PeerDiskSpace { peer: NodeId, has_free_space: bool },
     /// The slots that this node has given away were deleted. A compaction would free their space.
     OrphansDeleted,
+    /// The cluster has refused to admit this node.
+    Rejected(AdmissionError),
     /// Notify every coordinator that `holder`, which may be this node, now holds hints for the nodes in
     /// `hint_targets`.
     HintTargets { holder: NodeId, hint_targets: HintTargetSet },

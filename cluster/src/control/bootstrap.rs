@@ -146,9 +146,7 @@ impl Control {
                     let topology = Box::new(topology);
                     ControlEffect::Join { topology, rejoin_incarnation: has_lost_disk.then_some(incarnation) }
                 }
-                BootstrapEffect::Rejected(error) => {
-                    ControlEffect::Exit(format!("this node cannot join the cluster: {error}"))
-                }
+                BootstrapEffect::Rejected(error) => ControlEffect::Rejected(error),
             });
         }
     }

@@ -201,7 +201,10 @@ impl Node {
                 env.repair_sessions += u64::from(error.is_none());
             }
             ControlEffect::OrphansDeleted => {}
-            ControlEffect::Dial { .. } | ControlEffect::Join { .. } | ControlEffect::Exit(_) => {
+            ControlEffect::Dial { .. }
+            | ControlEffect::Join { .. }
+            | ControlEffect::Rejected(_)
+            | ControlEffect::Exit(_) => {
                 unreachable!("simulated nodes start as cluster members")
             }
             ControlEffect::Invalidate(changes) => {
