@@ -29,8 +29,22 @@ tests:
       - {series: 'gyre_hints_total{instance="faulty", event="dropped"}', values: '0+1x30'}
       - {series: 'gyre_sibling_limit_exceeded_total{instance="healthy"}', values: '3x30'}
       - {series: 'gyre_sibling_limit_exceeded_total{instance="faulty"}', values: '0+1x30'}
+      - {series: 'gyre_health{instance="healthy", state="degraded"}', values: '0x30'}
+      - {series: 'gyre_health{instance="faulty", state="degraded"}', values: '1x30'}
+      - {series: 'gyre_tls_certificate_expiry_timestamp_seconds{instance="healthy"}', values: '2000000x30'}
+      - {series: 'gyre_tls_certificate_expiry_timestamp_seconds{instance="faulty"}', values: '1000000x30'}
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{instance="faulty"}', value: 11}
+          - {labels: '{instance="faulty"}', value: 13}
+  - interval: 1m
+    input_series:
+      - {series: 'gyre_last_backup_timestamp_seconds{job="healthy", instance="old"}', values: '100000x2300'}
+      - {series: 'gyre_last_backup_timestamp_seconds{job="healthy", instance="new"}', values: '0x2300'}
+      - {series: 'gyre_last_backup_timestamp_seconds{job="faulty", instance="old"}', values: '0x2300'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertstate="firing"})
+        eval_time: 37h
+        exp_samples:
+          - {labels: '{job="faulty"}', value: 1}

@@ -11,12 +11,35 @@ groups:
           description: Restart the node. If it stays down for longer than tombstone-grace, it must rejoin empty.
 
       - alert: GyreUnhealthy
-        expr: gyre_health{state!="ok"} == 1
+        expr: gyre_health{state!~"ok|degraded"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is {{ $labels.state }}"
           description: Run gyre status to see the reason.
+
+      - alert: GyreDegraded
+        expr: gyre_health{state="degraded"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports under-replicated ranges"
+          description: Run gyre status to see which replicas are down, full or restoring their data.
+
+      - alert: GyreCertificateExpiring
+        expr: gyre_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} of {{ $labels.instance }} expires within two weeks"
+          description: Replace the file. The node loads it without a restart.
+
+      - alert: GyreBackupMissing
+        expr: time() - max without (instance, pod) (gyre_last_backup_timestamp_seconds) > 36 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: No backup has been completed for 36 hours
+          description: Check the job that runs gyre backup.
 
       - alert: GyrePeerDown
         expr: count without (peer) (gyre_peer_up == 0)

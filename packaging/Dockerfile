@@ -6,7 +6,7 @@ USER 65532:65532
 ENV PATH=/usr/bin GYRE_DIR=/data
 VOLUME /data
 EXPOSE 6379 7379 16379
-# Checks that the node responds. If it requires a password, set REDISCLI_AUTH.
+# Checks that the node responds, and that the cluster is available. If it requires a password, set REDISCLI_AUTH.
 HEALTHCHECK --start-period=60s CMD ["gyre", "status"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["gyre"]

@@ -84,6 +84,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     let node = Arc::new(Node::new(config, store, mailboxes)?);
     let shared = Arc::new(SharedState::new(node.mailboxes.len(), node.config.load().request_budget_bytes()));
     acl_refresh::load_persisted(&node, &shared.users)?;
+    shared.backups.load(&node.store)?;
     banner::log(&node);
     let mut worker_threads = Vec::new();
     for (index, mailbox_receiver) in receivers.into_iter().enumerate() {

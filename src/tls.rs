@@ -19,6 +19,7 @@ use tokio_rustls::rustls::{
     SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use x509_cert::der::Decode;
 
 use crate::config::{Config, TlsClientAuth};
 
@@ -34,6 +35,8 @@ pub struct TlsCredentials {
     pub peer_tls: Option<PeerTls>,
     /// The modification times and sizes that the files had when they were read.
     pub file_state: TlsFileState,
+    /// For each certificate file, its setting and the Unix time in seconds at which it becomes unusable.
+    pub expiries: Vec<(&'static str, u64)>,
 }
 
 /// The TLS configurations for inbound and outbound peer connections. Each side verifies the other's
@@ -130,6 +133,7 @@ impl TlsCredentials {
             None
         };
         Ok(Some(TlsCredentials {
+            expiries: expiries(config),
             client_acceptor: build_acceptor(client_cert_verifier)?,
             peer_tls,
             file_state,
@@ -159,7 +163,7 @@ impl TlsFileState {
     reason = "`rustls` deprecates its `ring` provider because it lacks post-quantum key exchange, but the \
               alternative provider has more build dependencies"
 )]
-fn crypto_provider() -> Arc<CryptoProvider> {
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -174,6 +178,28 @@ fn hint(error: &Error) -> &'static str {
     } else {
         ""
     }
+}
+
+/// A chain expires with its first certificate to do so. A CA file is usable until its last one does, because it
+/// holds both the old and the new CA during a rotation.
+fn expiries(config: &Config) -> Vec<(&'static str, u64)> {
+    let expiry = |setting, path: &Path, select: fn(u64, u64) -> u64| {
+        let certificates = read_certificates(setting, path).ok()?;
+        let certificates =
+            certificates.iter().filter_map(|bytes| x509_cert::Certificate::from_der(bytes).ok());
+        let times = certificates.map(|certificate| {
+            certificate.tbs_certificate().validity().not_after.to_unix_duration().as_secs()
+        });
+        Some((setting, times.reduce(select)?))
+    };
+    [
+        expiry("tls-cert-file", &config.tls_cert_file, u64::min),
+        expiry("tls-ca-cert-file", &config.tls_ca_cert_file, u64::max),
+        expiry("tls-cluster-ca-cert-file", &config.tls_cluster_ca_cert_file, u64::max),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn file_error(setting: &'static str, path: &Path, source: pem::Error) -> TlsError {

@@ -190,6 +190,7 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::GyreCompact => Immediate(|cx, args| gyre::compact(cx.node, args)),
         C::GyreRepair => Immediate(|cx, args| gyre::repair(cx.node, args)),
         C::GyreTopology => Immediate(|cx, args| gyre::topology(cx.node, args)),
+        C::GyreSizes => Task(|cx, _| Box::pin(monitoring::sizes(cx))),
         C::GyreBackup => Task(|cx, args| Box::pin(gyre::backup::backup(cx, args))),
         C::GyreRestore => Task(|cx, args| Box::pin(gyre::backup::restore(cx, args))),
         C::GyreTombstoneCutoff => Immediate(|cx, _| Ok(gyre::backup::tombstone_cutoff(cx.node))),

@@ -1,7 +1,8 @@
 //! The node's health: whether it can serve every key, and if it cannot, why not. `gyre status`, `/healthz`,
 //! `INFO` and `/metrics` all report this state.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use gyre_cluster::ring::Coverage;
 
@@ -10,9 +11,11 @@ use crate::worker::node::Node;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum HealthState {
-    /// As seen from this node, every slot has a majority of replicas that respond and accept writes.
+    /// As seen from this node, all replicas respond, accept writes and have their data.
     #[default]
     Ok,
+    /// Every slot has a quorum, but a replica is down, has a full disk, or is restoring its data.
+    Degraded,
     /// The cluster has not bootstrapped yet.
     Bootstrapping,
     /// The node has started, but has not yet compared its clock with its peers' clocks, or has not yet loaded
@@ -25,6 +28,11 @@ pub enum HealthState {
 }
 
 impl HealthState {
+    /// Whether every slot has a quorum.
+    pub fn is_available(self) -> bool {
+        matches!(self, HealthState::Ok | HealthState::Degraded)
+    }
+
     /// The name shown to operators.
     pub fn name(self) -> &'static str {
         self.into()
@@ -115,6 +123,48 @@ pub fn check(node: &Node) -> Health {
     evaluate(inputs)
 }
 
+/// The readiness of a node: whether it can stand in for the next node of a rolling restart. Once a node has caught up,
+/// only its own faults make it unready, so that an outage of other nodes does not take it out of service.
+#[derive(Default)]
+pub struct Readiness {
+    has_caught_up: AtomicBool,
+}
+
+impl Readiness {
+    /// Why `node` is not ready, if it is not.
+    pub fn unready_reason(&self, node: &Node) -> Option<String> {
+        /// After this long, a node no longer waits for peers that it cannot reach.
+        const PEER_WAIT_MAX: Duration = Duration::from_secs(30);
+        let (health, control) = (check(node), node.control_status.load());
+        let mut peer_states = control
+            .peers
+            .iter()
+            .filter(|view| node.peers.is_up(view.id))
+            .map(|view| view.node_state.as_ref());
+        Some(if health.state == HealthState::Failed || node.has_left(node.id) {
+            health.reason
+        } else if node.has_incomplete_slots(node.id) {
+            "this node is restoring its data from the other replicas".into()
+        } else if self.has_caught_up.load(Ordering::Relaxed) {
+            return None;
+        } else if !health.state.is_available()
+            || health.state == HealthState::Degraded && node.uptime() < PEER_WAIT_MAX
+        {
+            health.reason
+        } else if !node.ring().contains(node.id) {
+            "this node is joining the ring".into()
+        } else if !node.store.is_full()
+            && (control.peers.len() + 1 < node.ring().members().len()
+                || peer_states.any(|state| state.is_none_or(|state| state.hint_targets.may_include(node.id))))
+        {
+            "this node is receiving the writes that it has missed".into()
+        } else {
+            self.has_caught_up.store(true, Ordering::Relaxed);
+            return None;
+        })
+    }
+}
+
 fn evaluate(inputs: HealthInputs) -> Health {
     let coverage = inputs.coverage;
     let slot_count = coverage.assigned_slots;
@@ -145,9 +195,10 @@ fn evaluate(inputs: HealthInputs) -> Health {
     } else if let Some(startup_wait_reason) = inputs.startup_wait_reason {
         (HealthState::Starting, startup_wait_reason.into())
     } else {
-        (HealthState::Ok, format!("all slots have a quorum{affected_nodes}"))
+        let state = if affected_nodes.is_empty() { HealthState::Ok } else { HealthState::Degraded };
+        (state, format!("all slots have a quorum{affected_nodes}"))
     };
-    let cannot_stop_reason = if state != HealthState::Ok {
+    let cannot_stop_reason = if !state.is_available() {
         Some(reason.clone())
     } else if !coverage.tolerates_one_failure() {
         let slots_without_redundancy = slot_count - coverage.redundant_slots;

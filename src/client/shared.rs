@@ -1,5 +1,6 @@
 //! The state that is shared by all client connections of a node, whichever worker serves them.
 
+pub mod backups;
 pub mod consumer_queues;
 pub mod deliveries;
 pub mod monitors;
@@ -18,10 +19,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use crate::client::acl::Users;
+use crate::client::health::Readiness;
 use crate::client::metrics::Metrics;
 use crate::client::metrics::rates::RateMeter;
 use crate::client::registry::ClientRegistry;
 use crate::client::script_state::Scripts;
+use crate::client::shared::backups::Backups;
 use crate::client::shared::consumer_queues::ConsumerQueues;
 use crate::client::shared::deliveries::DeliveryQueues;
 use crate::client::shared::monitors::Monitors;
@@ -69,6 +72,8 @@ pub struct SharedState {
     /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
+    pub backups: Backups,
+    pub readiness: Readiness,
     pub reply_cursors: ReplyCursors,
     /// The keys that running transaction batches have claimed.
     pub key_latches: Arc<KeyLatches>,
@@ -93,6 +98,8 @@ impl SharedState {
         SharedState {
             clients: ClientRegistry::default(),
             users: Users::default(),
+            backups: Backups::default(),
+            readiness: Readiness::default(),
             http_permits: ClientPermits::default(),
             blocked_clients: AtomicUsize::new(0),
             consumer_queues: ConsumerQueues::default(),

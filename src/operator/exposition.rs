@@ -71,6 +71,10 @@ pub struct MetricsSnapshot {
     /// Seconds since anti-entropy last completed for the least recently repaired slot.
     pub repair_age_seconds: Option<u64>,
     pub peer_metrics: Vec<PeerMetrics>,
+    /// The setting of each certificate file, and the Unix time in seconds at which it expires.
+    pub certificate_expiries: Vec<(&'static str, u64)>,
+    /// The Unix time in seconds of the last backup; 0 if there was none.
+    pub last_backup_seconds: u64,
 }
 
 /// This node's view of one peer.
@@ -129,6 +133,14 @@ fn add_node_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
         .iter()
         .map(|&state| ([("state", state.name())], u64::from(state == snapshot.health.state)));
     out.gauges("gyre_health", help, states);
+    let expiries = snapshot.certificate_expiries.iter().map(|&(setting, at)| ([("file", setting)], at));
+    out.gauges(
+        "gyre_tls_certificate_expiry_timestamp_seconds",
+        "When the loaded certificates expire.",
+        expiries,
+    );
+    let help = "When the last complete backup that includes this node was taken; 0 if there was none.";
+    out.gauge("gyre_last_backup_timestamp_seconds", help, snapshot.last_backup_seconds);
     let without_quorum = snapshot.health.coverage.assigned_slots - snapshot.health.coverage.majority_slots;
     out.gauge(
         "gyre_slots_without_quorum",

@@ -67,6 +67,8 @@ fn collect_snapshot(node: &Node, shared: &SharedState) -> MetricsSnapshot {
         repair_age_seconds: repair::repair_age_seconds(node),
         gc_watermark_age_seconds: tombstone_gc::gc_watermark_age_seconds(node),
         peer_metrics: peers.collect(),
+        certificate_expiries: node.tls.credentials().map(|tls| tls.expiries.clone()).unwrap_or_default(),
+        last_backup_seconds: shared.backups.last_taken_at_seconds(),
         control,
     }
 }

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use comfy_table::Table;
 use comfy_table::presets::NOTHING;
+use comfy_table::{ContentArrangement, Table};
 use gyre_commands::error::ErrorCode;
 use indicatif::{ProgressBar, ProgressStyle};
 use redis::{
@@ -22,6 +22,7 @@ use tokio_rustls::rustls::{self, InvalidMessage};
 
 pub mod compact;
 pub mod hot;
+mod nodes;
 pub mod repair;
 pub mod top;
 pub mod topology;
@@ -77,6 +78,9 @@ pub enum CliError {
     /// The node is unreachable or returned an error.
     #[error("{host}:{port}: {reason}")]
     Node { host: String, port: u16, code: ErrorCode, reason: String },
+    /// Some keys cannot be read or written.
+    #[error("the health state is {state}")]
+    Unhealthy { state: String },
     /// If one more node stopped, some keys could become unavailable for reads or writes.
     #[error("it is not safe to stop a node now: {reason}")]
     CannotStop { reason: String },
@@ -208,9 +212,22 @@ fn explain_error(error: &redis::RedisError) -> String {
     explanation.to_string()
 }
 
-/// Prints the nodes of the cluster.
+/// Prints the nodes of the cluster. Fails unless every slot has a quorum.
 pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
-    print(&target.query_json(&["GYRE", "STATUS"])?, as_json, status_text)
+    let mut status = target.query_json(&["GYRE", "STATUS"])?;
+    // The status is useful without the sizes, which need another permission.
+    let sizes = target.query_json(&["GYRE", "SIZES"]).unwrap_or_default();
+    for node in status.get_mut("nodes").and_then(Json::as_array_mut).into_iter().flatten() {
+        let size = sizes.get(field(node, "id")).cloned().unwrap_or_default();
+        if let Json::Object(fields) = node {
+            fields.insert("data-bytes".into(), size);
+        }
+    }
+    print(&status, as_json, nodes::status_text)?;
+    match field(&status, "state").as_str() {
+        "ok" | "degraded" => Ok(()),
+        state => Err(CliError::Unhealthy { state: state.into() }),
+    }
 }
 
 /// Succeeds if the node `target` reports that any single node of the cluster can safely be stopped now.
@@ -280,114 +297,6 @@ pub fn list_field<'a>(object: &'a Json, name: &str) -> &'a [Json] {
     object.get(name).and_then(Json::as_array).map_or(&[], Vec::as_slice)
 }
 
-fn status_text(status: &Json) -> String {
-    let mut text = format!("Cluster  {} ({})\n", field(status, "cluster-name"), field(status, "cluster-id"));
-    let (state, epoch, factor) =
-        (field(status, "state"), field(status, "epoch"), topology::replication_factor_text(status));
-    text += &format!("State    {state}: {}\n", field(status, "reason"));
-    text += &format!("Ring     epoch {epoch}, replication factor {factor}\n");
-    text += &match field(status, "transition").as_str() {
-        "-" => String::new(),
-        transition => format!("Ring transition: {transition}\n"),
-    };
-    text +=
-        &format!("Queried  node {}, uptime {} s\n", field(status, "node"), field(status, "uptime-seconds"));
-    text += &match field(status, "oldest-unrepaired-seconds").as_str() {
-        "-" => "Anti-entropy: idle, because this node shares no slots with another node\n".to_string(),
-        oldest => format!("Oldest unrepaired range: {oldest} s\n"),
-    };
-    text += &tombstone_gc_text(status);
-    let warnings = list_field(status, "warnings");
-    text += &warnings.iter().map(|warning| format!("WARNING  {}\n", plain_text(warning))).collect::<String>();
-    text.push('\n');
-    let header = [
-        "",
-        "ADDRESS",
-        "PEER ADDRESS",
-        "RACK",
-        "VNODES",
-        "PRIMARY",
-        "OWNS",
-        "PHI",
-        "SKEW ms",
-        "QUEUED",
-        "VERSION",
-        "NODE",
-    ];
-    let nodes = list_field(status, "nodes");
-    let rows = nodes.iter().map(|node| {
-        [
-            state_code(node),
-            field(node, "address"),
-            field(node, "peer-address"),
-            field(node, "rack"),
-            field(node, "vnodes"),
-            percent(node, "primary-share"),
-            percent(node, "replica-share"),
-            one_decimal(node, "phi"),
-            one_decimal(node, "clock-skew-ms"),
-            field(node, "queued-bytes"),
-            field(node, "version"),
-            field(node, "id"),
-        ]
-    });
-    text += &table(&header, rows);
-    text + STATUS_LEGEND
-}
-
-/// Explains the table of nodes in the output of `gyre status`.
-const STATUS_LEGEND: &str = "
-First letter: U = up, D = down.
-Second letter: N = normal (active), J = joining, L = leaving or left, F = store failed, R = read-only (disk full).
-PRIMARY: the share of all slots for which the node is the primary.
-OWNS: the share of all slots for which the node is a replica.
-PHI: the failure detector's suspicion level. A node is shown as down above phi-threshold, or if it is disconnected.
-SKEW: how far the node's clock is ahead of the queried node's clock.
-QUEUED: the bytes that the queried node is waiting to send to the node.
-";
-
-/// The line about tombstone GC in the output of `gyre status`.
-fn tombstone_gc_text(status: &Json) -> String {
-    let duration = |seconds| indicatif::HumanDuration(Duration::from_secs(seconds));
-    let grace = duration(status["tombstone-grace-seconds"].as_u64().unwrap_or_default());
-    let progress = match status.get("gc-watermark-age-seconds").and_then(Json::as_u64) {
-        Some(seconds) => format!("currently purges tombstones older than about {}", duration(seconds)),
-        None => "nothing purged yet".into(),
-    };
-    let blocked_by = match field(status, "gc-blocked-by").as_str() {
-        "-" => String::new(),
-        nodes => format!("; blocked by {nodes}"),
-    };
-    format!("Tombstone GC: {progress} (tombstones are kept for at least {grace}){blocked_by}\n")
-}
-
-/// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
-fn state_code(node: &Json) -> String {
-    let liveness_letter = if node["up"] == true { 'U' } else { 'D' };
-    match field(node, "health").as_str() {
-        "failed" => return format!("{liveness_letter}F"),
-        "full" => return format!("{liveness_letter}R"),
-        _ => {}
-    }
-    let state = match field(node, "state").as_str() {
-        "active" => 'N',
-        "joining" => 'J',
-        _ => 'L',
-    };
-    format!("{liveness_letter}{state}")
-}
-
-fn one_decimal(node: &Json, name: &str) -> String {
-    // Adding zero turns a negative zero into a positive one.
-    let rounded = node.get(name).and_then(Json::as_f64).map(|number| (number * 10.0).round() / 10.0 + 0.0);
-    rounded.map_or_else(|| "-".into(), |number| format!("{number:.1}"))
-}
-
-fn percent(node: &Json, name: &str) -> String {
-    let share = node.get(name).and_then(Json::as_f64);
-    share.map_or_else(|| "-".into(), |share| format!("{:.1}%", share * 100.0))
-}
-
 fn ring_text(ring: &Json) -> String {
     let ranges = list_field(ring, "ranges");
     let rows = ranges.iter().map(|range| {
@@ -450,7 +359,19 @@ FAILURES: the number of consecutive failed deliveries.
 
 /// Renders a table whose columns are as wide as their widest cell.
 fn table<const N: usize>(header: &[&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    table_within(header, rows, usize::MAX)
+}
+
+/// Like [`table`], but wraps the cells if the table would be wider than `columns_max`.
+fn table_within<const N: usize>(
+    header: &[&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+    columns_max: usize,
+) -> String {
     let mut table = Table::new();
+    if let Ok(width) = columns_max.try_into() {
+        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
+    }
     table.load_preset(NOTHING).set_header(header).add_rows(rows);
     table.column_iter_mut().for_each(|column| {
         column.set_padding((0, 2));
@@ -466,6 +387,7 @@ pub fn progress_bar(length: u64, template: &str) -> ProgressBar {
 
 #[cfg(test)]
 mod tests {
+    use super::nodes::status_text;
     use super::*;
 
     fn bulk(text: &str) -> Value {

@@ -40,6 +40,13 @@ pub struct EngineStats {
     pub background_errors: u64,
 }
 
+impl EngineStats {
+    /// The size of the SST files and memtables, which approximates the disk usage.
+    pub fn data_bytes(&self) -> u64 {
+        self.table_bytes + self.memtable_bytes
+    }
+}
+
 /// Statistics on disk corruption (checksum mismatches).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CorruptionStats {

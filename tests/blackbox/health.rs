@@ -30,13 +30,17 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     });
     assert_eq!(health_state(&mut client), "ok");
 
+    eventually_equals("the node is ready", &"ready\n".to_string(), || {
+        http_get(http_port, "/readyz").unwrap().1
+    });
     nodes[2].kill();
     eventually_equals("one node is marked down", &1, || nodes[0].down_count());
     let output = nodes[0].run_cli(&["status", "--can-stop"]);
     let text = String::from_utf8(output.stderr).unwrap();
     let down_text = format!("down: {}", nodes[2].address());
     assert!(!output.status.success() && text.contains("need all") && text.contains(&down_text), "{text}");
-    assert_eq!(health_state(&mut client), "ok");
+    assert_eq!(health_state(&mut client), "degraded");
+    assert!(nodes[0].run_cli(&["status"]).status.success());
     assert!(http_get(http_port, "/healthz").unwrap().0.contains(" 200 "));
 
     nodes[1].kill();
@@ -47,7 +51,15 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
         status_line.contains(" 503 ") && body.starts_with("unavailable: 16384 of 16384 slots"),
         "{status_line} {body}"
     );
-    let text = String::from_utf8(nodes[0].run_cli(&["status"]).stdout).unwrap();
+    for probe in ["/livez", "/readyz"] {
+        assert!(http_get(http_port, probe).unwrap().0.contains(" 200 "), "{probe}");
+    }
+    let output = nodes[0].run_cli(&["status"]);
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        !output.status.success() && text.lines().all(|line| line.len() <= 120) && text.contains("iB"),
+        "{text}"
+    );
     assert!(text.contains(&format!("State    {}", body.trim())), "{text}");
     let metrics = http_get(http_port, "/metrics").unwrap().1;
     assert!(metrics.contains("gyre_health{state=\"unavailable\"} 1"), "{metrics}");

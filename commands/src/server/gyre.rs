@@ -10,6 +10,9 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Gyre.command("gyre|status", 2, Handler::Server(ServerCommand::GyreStatus))
         .flags("admin noscript loading stale").since("1.0.0").complexity("O(N) for N nodes")
         .summary("List the nodes of the cluster with their state, addresses and share of the ring"),
+    Group::Gyre.command("gyre|sizes", 2, Handler::Server(ServerCommand::GyreSizes))
+        .flags("admin noscript no_multi").with(Traits::LATENCY_EXEMPT).since("2.0.0").complexity("O(N) for N nodes")
+        .summary("Report the size of each node's data, in bytes"),
     Group::Gyre.command("gyre|ring", -2, Handler::Server(ServerCommand::GyreRing))
         .flags("admin noscript loading stale")
         .arguments("[KEY key:string]").since("1.0.0").complexity("O(S) for S slots; O(1) with KEY")

@@ -86,6 +86,7 @@ pub enum ServerCommand {
     GyreReplicas,
     GyreRestore,
     GyreRing,
+    GyreSizes,
     GyreStatus,
     GyreTombstoneCutoff,
     GyreTopology,

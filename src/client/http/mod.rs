@@ -33,7 +33,7 @@ use self::problem::Problem;
 use crate::client::access::users_not_loaded_reason;
 use crate::client::acl::log::AclViolation;
 use crate::client::acl::{CommandOrigin, DEFAULT_USER_NAME, UserId, authorize};
-use crate::client::health::{self, Health, HealthState};
+use crate::client::health::{self, Health};
 use crate::client::state::Connections;
 use crate::config::protected_mode_denies;
 use crate::net::NetStream;
@@ -136,16 +136,21 @@ impl HttpSession {
                 keys::handle_key(&self.authenticate(&request)?, request).await
             }
             _ => {
-                let known_paths = ["/healthz", "/metrics", "/openapi.json", "/overview"];
+                let known_paths = ["/healthz", "/livez", "/readyz", "/metrics", "/openapi.json", "/overview"];
                 if !known_paths.contains(&path) {
                     return Err(Problem::new(
                         StatusCode::NOT_FOUND,
-                        "unknown path; try /, /kv/{key}, /healthz, /metrics or /openapi.json",
+                        "unknown path; try /, /kv/{key}, /healthz, /livez, /readyz, /metrics or /openapi.json",
                     ));
                 }
                 require_read()?;
                 Ok(match path {
                     "/healthz" => healthz(&health::check(self.worker.node())),
+                    "/livez" => probe_response(true, "alive"),
+                    "/readyz" => match self.connections.shared.readiness.unready_reason(self.worker.node()) {
+                        Some(reason) => probe_response(false, &format!("not ready: {reason}")),
+                        None => probe_response(true, "ready"),
+                    },
                     "/openapi.json" => ok_response("application/json", OPENAPI),
                     "/overview" => {
                         self.authenticate(&request)?.authorize(&[b"gyre", b"overview"])?;
@@ -261,8 +266,12 @@ fn require_method(
 }
 
 fn healthz(Health { state, reason, .. }: &Health) -> HttpResponse {
-    let mut response = ok_response("text/plain; charset=utf-8", format!("{}: {reason}\n", state.name()));
-    if *state != HealthState::Ok {
+    probe_response(state.is_available(), &format!("{}: {reason}", state.name()))
+}
+
+fn probe_response(has_passed: bool, text: &str) -> HttpResponse {
+    let mut response = ok_response("text/plain; charset=utf-8", format!("{text}\n"));
+    if !has_passed {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     }
     response

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use gyre_cluster::topology::Member;
 use gyre_commands::{CommandError, CommandResult, Traits, table};
-use gyre_protocol::{Args, OwnedArgs, Reply, Resp, Writer};
+use gyre_protocol::{Args, OwnedArgs, Reply, Resp, Writer, parse_i64};
 
 use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::context::RunCommand;
@@ -23,11 +23,13 @@ use crate::client::rpc;
 use crate::client::state::{CommandContext, Connections};
 use crate::worker::Worker;
 
-/// The first argument of every monitoring RPC. The second argument is the request type: one of the three
+/// The first argument of every monitoring RPC. The second argument is the request type: one of the
 /// constants below.
 pub const MONITORING_RPC: &[u8] = b"monitoring";
 /// Requests the node's [`report`].
 const REPORT_REQUEST: &[u8] = b"report";
+/// Requests the size of the node's data, as a decimal number.
+const SIZE_REQUEST: &[u8] = b"size";
 /// Asks the node to run a command for `GYRE ALL`. The remaining arguments are the RESP version in which to
 /// encode the reply, followed by the command and its arguments.
 const COMMAND_REQUEST: &[u8] = b"command";
@@ -57,6 +59,17 @@ pub async fn run_on_all_nodes(cx: &CommandContext, args: &OwnedArgs) -> CommandR
         (Reply::text(member.client_addr.to_string()), response.map_or(Reply::Null, Reply::Raw))
     });
     Ok(Reply::Map(responses.collect()))
+}
+
+/// `GYRE SIZES`: a map from node IDs to data sizes. The size is null if the node has not responded.
+pub async fn sizes(cx: &CommandContext) -> CommandResult {
+    let responses = query_all_nodes(cx, &[MONITORING_RPC, SIZE_REQUEST]).await.into_iter();
+    let size = |response: Option<Vec<u8>>| {
+        response.as_deref().and_then(parse_i64).map_or(Reply::Null, Reply::Integer)
+    };
+    Ok(Reply::Map(
+        responses.map(|(member, response)| (Reply::text(member.id.to_string()), size(response))).collect(),
+    ))
 }
 
 /// Sends `request` to all members, including this node. Returns the members sorted by address, each with its
@@ -98,6 +111,7 @@ pub async fn handle_request(
     );
     match request.arg(1) {
         REPORT_REQUEST => serde_json::to_vec(&report::NodeReport::collect(&cx).await).unwrap_or_default(),
+        SIZE_REQUEST => cx.node().store.stats().engine.data_bytes().to_string().into_bytes(),
         LINES_REQUEST => cx.shared().monitors.take_lines(request.arg(2), cx.node()),
         COMMAND_REQUEST => {
             let resp = if request.arg(2) == b"3" { Resp::Three } else { Resp::Two };

@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use gyre_cluster::topology::{Member, MemberState};
 use gyre_commands::{CommandResult, Flags, Traits, table};
 use gyre_protocol::Reply;
+use gyre_storage::SlotSet;
 use serde::{Deserialize, Serialize};
 
 use super::report::{HotKeyStats, NodeLoad, NodeReport, SlowCommand};
 use super::{MONITORING_RPC, REPORT_REQUEST, query_all_nodes};
 use crate::client::commands::gyre::{status, topology};
+use crate::client::commands::info::KEY_COUNT_TIMEOUT;
 use crate::client::health;
 use crate::client::metrics::DurationHistogram;
 use crate::client::metrics::rates::CommandTraffic;
@@ -31,6 +33,8 @@ pub struct Overview {
     pub warnings: Vec<String>,
     /// The number of replicas of each key.
     pub replicas: usize,
+    /// The number of keys in all databases; `None` if they cannot be counted quickly.
+    pub keys: Option<u64>,
     /// A description of the ring transition in progress, if any.
     pub transition: Option<String>,
     /// Slot ranges: the first slot, the last slot, and the index of their primary in `nodes`.
@@ -103,6 +107,7 @@ pub async fn json(cx: &CommandContext) -> Vec<u8> {
         reason: health.reason,
         warnings,
         replicas: ring.replicas_per_slot(),
+        keys: count_keys(cx).await,
         transition: topology::describe_transition(local_node),
         ring: ranges.collect(),
         nodes,
@@ -112,6 +117,11 @@ pub async fn json(cx: &CommandContext) -> Vec<u8> {
         slow_commands: slow_commands(&reports),
     };
     serde_json::to_vec(&overview).unwrap_or_default()
+}
+
+async fn count_keys(cx: &CommandContext) -> Option<u64> {
+    let counts = tokio::time::timeout(KEY_COUNT_TIMEOUT, cx.count_keys(&SlotSet::all())).await.ok()?.ok()?;
+    Some(counts.iter().take(cx.node().config.load().databases).map(|count| count.keys).sum())
 }
 
 impl NodeOverview {

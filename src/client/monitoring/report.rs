@@ -36,6 +36,10 @@ pub struct NodeLoad {
     /// The size of SST files and memtables, which approximates the disk usage.
     pub data_bytes: u64,
     pub disk_free_bytes: u64,
+    /// This counter and the next two are the same as in `INFO`.
+    pub keyspace_hits: u64,
+    pub keyspace_misses: u64,
+    pub evicted_keys: u64,
     /// The number of hints that the node holds. A key counts once for each replica that has missed a write to
     /// it.
     pub hints: u64,
@@ -80,12 +84,16 @@ impl NodeReport {
             duration_us: entry.duration_us,
             command: printable(&slowlog::truncate(&entry.arguments.render().join(&b' '))),
         });
+        let totals = shared.metrics.totals();
         let load = NodeLoad {
             uptime_seconds: node.uptime().as_secs(),
             clients: shared.clients.len(),
             cpu_percent,
             memory_bytes,
-            data_bytes: store_stats.engine.table_bytes + store_stats.engine.memtable_bytes,
+            data_bytes: store_stats.engine.data_bytes(),
+            keyspace_hits: totals.hits,
+            keyspace_misses: totals.misses,
+            evicted_keys: shared.metrics.expired_and_evicted(&node.control_status.load()).1,
             disk_free_bytes: store_stats.disk.free_bytes,
             hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
             repair_age_seconds: repair::repair_age_seconds(node),

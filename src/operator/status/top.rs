@@ -140,7 +140,11 @@ fn draw(frame: &mut Frame<'_>, overview: &Overview) {
 fn headline(
     Overview { cluster, state, reason, traffic, transition, warnings, .. }: &Overview,
 ) -> Text<'static> {
-    let color = if state == "ok" { Color::Green } else { Color::Red };
+    let color = match state.as_str() {
+        "ok" => Color::Green,
+        "degraded" => Color::Yellow,
+        _ => Color::Red,
+    };
     let (calls, errors, p99) = (traffic.per_second, traffic.errors_per_second, format_micros(traffic.p99_us));
     let mut text = Text::from(vec![
         format!("{cluster} ").bold() + format!("{state}: {reason}").fg(color),

@@ -1,7 +1,7 @@
 //! `INFO`: the fields of Redis 7.2, which tools and drivers read, plus a section for Gyre.
 //!
 //! A field is 0 if it describes a feature that Gyre does not have, such as master-replica replication or
-//! forking.
+//! forking. A field that Gyre does not measure is omitted.
 
 pub mod sections;
 pub mod text;
@@ -28,7 +28,7 @@ use crate::process::ProcessStats;
 
 /// How long `INFO` waits for the key counts. Counting is normally fast, but can be slow shortly after a node
 /// has started.
-const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
+pub const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// `INFO [section …]`. Only the keyspace section requires replies from other nodes.
 pub async fn info(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
@@ -85,14 +85,15 @@ fn server(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
     text.field("monotonic_clock", "POSIX clock_gettime");
     text.field("multiplexing_api", "epoll");
     text.field("process_id", std::process::id());
-    text.field("process_supervised", "no");
+    text.field(
+        "process_supervised",
+        if std::env::var_os("NOTIFY_SOCKET").is_some() { "systemd" } else { "no" },
+    );
     text.field("run_id", &cx.node.run_id);
     text.field("tcp_port", config.client_port());
     text.field("server_time_usec", cx.now.wall.0.saturating_mul(1000));
     text.field("uptime_in_seconds", uptime);
     text.field("uptime_in_days", uptime / 86_400);
-    text.field("hz", 10);
-    text.field("configured_hz", 10);
     // As in Redis: the low 24 bits of the Unix time in seconds.
     text.field("lru_clock", cx.now.wall.0 / 1000 % (1 << 24));
     let executable = std::env::current_exe().unwrap_or_default();
@@ -164,7 +165,6 @@ fn clients(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
         "tracking_clients",
         entries.iter().filter(|client| client.settings.lock().tracking.is_some()).count(),
     );
-    text.zero_fields(&["clients_in_timeout_table", "total_blocking_keys", "total_blocking_keys_on_nokey"]);
 }
 
 /// `used_memory` is the resident set size: all memory that the process occupies, including caches and
@@ -186,26 +186,28 @@ fn memory(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
     text.field("maxmemory_policy", config.maxmemory_policy.name());
     text.size_field("max_data", config.max_data as u64);
     text.size_field("used_data", cx.node.control_status.load().eviction.data_bytes);
-    text.field("mem_fragmentation_ratio", "1.00");
     text.field("number_of_cached_scripts", cx.shared.scripts.cache(cx.node).len());
     text.zero_fields(&["mem_replication_backlog", "mem_clients_slaves", "active_defrag_running"]);
     text.field("mem_allocator", "jemalloc");
 }
 
 fn persistence(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
-    let status = if cx.node.store.poison_error().is_some() { "err" } else { "ok" };
+    let status = if cx.node.store.poison_error().is_some() || cx.node.store.is_full() { "err" } else { "ok" };
     text.section("Persistence");
     text.zero_fields(&["loading", "async_loading", "current_cow_size", "current_fork_perc"]);
-    text.zero_fields(&["rdb_changes_since_last_save", "rdb_bgsave_in_progress"]);
-    text.field("rdb_last_save_time", cx.node.started_at.0 / 1000);
-    text.field("rdb_last_bgsave_status", "ok");
+    // The counterpart of an RDB snapshot is a backup. It runs in `gyre backup`, so only its success is known here.
+    let last_backup_seconds = cx.shared.backups.last_taken_at_seconds();
+    text.field("rdb_bgsave_in_progress", u8::from(cx.shared.backups.is_in_progress()));
+    text.field("rdb_last_save_time", last_backup_seconds);
+    if last_backup_seconds > 0 {
+        text.field("rdb_last_bgsave_status", "ok");
+    }
     text.field("rdb_last_bgsave_time_sec", -1);
     text.field("rdb_current_bgsave_time_sec", -1);
     text.field("aof_enabled", 1);
     text.zero_fields(&["aof_rewrite_in_progress", "aof_rewrite_scheduled"]);
     text.field("aof_last_rewrite_time_sec", -1);
     text.field("aof_current_rewrite_time_sec", -1);
-    text.field("aof_last_bgrewrite_status", "ok");
     text.field("aof_last_write_status", status);
 }
 

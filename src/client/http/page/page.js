@@ -83,6 +83,14 @@ function showRing({ ring, nodes, replicas }) {
   $("#replicas").textContent = `replicas per key: ${replicas}`;
 }
 
+function showKeyspace({ keys, nodes }) {
+  const sum = (counter) => nodes.reduce((total, node) => total + (node.load?.[counter] ?? 0), 0);
+  const lookups = sum("keyspace_hits") + sum("keyspace_misses");
+  $("#keys").textContent = formatCount(keys) || "–";
+  $("#hit-rate").textContent = lookups ? formatPercent((100 * sum("keyspace_hits")) / lookups) : "–";
+  $("#evictions").textContent = formatCount(sum("evicted_keys"));
+}
+
 function nodeCells(node, index) {
   const { load, traffic, streamed_percent: streamedPercent } = node;
   const dot = element("span", { className: "dot" });
@@ -125,6 +133,7 @@ function showOverview(overview) {
   const notes = overview.warnings.concat(overview.transition ? `Ring transition: ${overview.transition}` : []);
   $("#notes").replaceChildren(...notes.map((note) => element("li", {}, note)));
   showRing(overview);
+  showKeyspace(overview);
   trafficHistory = [...trafficHistory, overview.traffic].slice(-POINTS_MAX);
   showChart("#throughput", trafficHistory.map((traffic) => traffic.per_second), formatCount);
   showChart("#latency", trafficHistory.map((traffic) => traffic.p99_us), formatMicros);
