@@ -3,12 +3,16 @@
 mod handshakes;
 
 use std::io;
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use socket2::{SockRef, Socket};
 
 use crate::client::health::{self, HealthState};
 use crate::client::shared::SharedState;
@@ -35,6 +39,7 @@ const PEER_HANDSHAKES_MAX: usize = 128;
 /// A node's bound listening sockets.
 pub struct ListenSockets {
     pub clients: Vec<TcpListener>,
+    pub unix_clients: Option<UnixListener>,
     pub tls_clients: Vec<TcpListener>,
     pub http: Vec<TcpListener>,
     pub tls_http: Vec<TcpListener>,
@@ -56,6 +61,9 @@ pub fn start(
     };
     for listener in sockets.clients {
         accept_clients(node, shared, listener, None)?;
+    }
+    if let Some(listener) = sockets.unix_clients {
+        accept_unix_clients(node, shared, listener)?;
     }
     for listener in sockets.tls_clients {
         accept_clients(node, shared, listener, handshaker(|credentials| Some(&credentials.client_acceptor)))?;
@@ -94,7 +102,7 @@ fn accept_clients(
     let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
         let Some(worker) = worker_indexes.next() else { return };
         let (rejection_error, permit) =
-            (rejection_error(node, &shared, &stream), shared.clients.permits.acquire());
+            (rejection_error(node, &shared, stream.peer_addr().ok()), shared.clients.permits.acquire());
         let hand_off = hand_off_to_worker(node, worker, |worker, stream| {
             worker.clients().accept(worker, stream, permit);
         });
@@ -111,6 +119,30 @@ fn accept_clients(
             (Some(text), Some(handshaker)) => {
                 handshaker.handshake(stream, Some(format!("-{text}\r\n")), hand_off);
             }
+        }
+    };
+    spawn("gyre-accept", move || {
+        wait_until_ready(&node);
+        accept_loop(&node, &listener, dispatch)
+    })
+}
+
+/// Like [`accept_clients`], for the Unix socket.
+fn accept_unix_clients(
+    node: &Arc<Node>,
+    shared: &Arc<SharedState>,
+    listener: UnixListener,
+) -> io::Result<()> {
+    let (node, shared) = (Arc::clone(node), Arc::clone(shared));
+    let mut worker_indexes = (1..node.mailboxes.len()).cycle();
+    let dispatch = move |node: &Arc<Node>, stream: UnixStream| {
+        if let Some(text) = rejection_error(node, &shared, None) {
+            let _ = io::Write::write_all(&mut &stream, format!("-{text}\r\n").as_bytes());
+        } else if let Some(worker) = worker_indexes.next() {
+            let permit = shared.clients.permits.acquire();
+            node.on_worker(worker, |worker| {
+                worker.clients().accept(worker, DetachedStream::Unix(stream), permit)
+            });
         }
     };
     spawn("gyre-accept", move || {
@@ -222,14 +254,15 @@ fn wait_until_ready(node: &Node) {
 }
 
 /// Passes each new connection of `listener` to `dispatch`, until the node shuts down.
-fn accept_loop(
+fn accept_loop<S: From<Socket>>(
     node: &Arc<Node>,
-    listener: &TcpListener,
-    mut dispatch: impl FnMut(&Arc<Node>, TcpStream),
+    listener: &impl AsFd,
+    mut dispatch: impl FnMut(&Arc<Node>, S),
 ) -> io::Result<()> {
     loop {
-        let stream = match listener.accept() {
-            Ok((stream, _)) => stream,
+        let (stream, address) = match SockRef::from(listener).accept() {
+            Ok(accepted) => accepted,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => {
                 // Usually the process is out of file descriptors: back off instead of spinning.
                 tracing::warn!(%error, "cannot accept a connection");
@@ -241,17 +274,19 @@ fn accept_loop(
             return Ok(());
         }
         // Setting the socket options fails only if the connection is already closed. Drop such a connection.
-        if set_socket_options(node, &stream).is_ok() {
-            dispatch(node, stream);
+        if stream.set_nonblocking(true).is_ok()
+            && (address.is_unix() || set_tcp_options(node, &stream).is_ok())
+        {
+            dispatch(node, stream.into());
         }
     }
 }
 
 /// Returns the error with which to reject a new client, if any.
-fn rejection_error(node: &Node, shared: &SharedState, stream: &TcpStream) -> Option<&'static str> {
+fn rejection_error(node: &Node, shared: &SharedState, address: Option<SocketAddr>) -> Option<&'static str> {
     let config = node.config.load();
-    // `peer_addr` fails only if the client has already disconnected, so that case needs no rejection.
-    let is_denied = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
+    // A client without an address uses the Unix socket, or has already disconnected.
+    let is_denied = address.is_some_and(|address| protected_mode_denies(&config, address.ip()));
     if is_denied {
         Some(PROTECTED_MODE_TEXT)
     } else if shared.clients.permits.in_use() >= config.maxclients {
@@ -262,14 +297,13 @@ fn rejection_error(node: &Node, shared: &SharedState, stream: &TcpStream) -> Opt
     }
 }
 
-fn set_socket_options(node: &Node, stream: &TcpStream) -> io::Result<()> {
-    stream.set_nonblocking(true)?;
-    stream.set_nodelay(true)?;
+fn set_tcp_options(node: &Node, stream: &Socket) -> io::Result<()> {
+    stream.set_tcp_nodelay(true)?;
     let keepalive_seconds = node.config.load().tcp_keepalive_seconds;
     if keepalive_seconds > 0 {
         let keepalive_options = socket2::TcpKeepalive::new()
             .with_time(Duration::from_secs(keepalive_seconds.min(KEEPALIVE_SECONDS_MAX)));
-        socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive_options)?;
+        stream.set_tcp_keepalive(&keepalive_options)?;
     }
     Ok(())
 }

@@ -21,6 +21,12 @@ pub enum NodeError {
     /// The data directory cannot be created, read or modified.
     #[error("cannot use the data directory {dir}: {source} (check the `dir` setting)", dir = dir.display())]
     Directory { dir: PathBuf, source: io::Error },
+    /// The Unix socket cannot be bound.
+    #[error("cannot listen on {path}: {source} (check the `unixsocket` setting)", path = path.display())]
+    UnixSocket { path: PathBuf, source: io::Error },
+    /// The configured ACL users cannot be read.
+    #[error("{reason}")]
+    AclFile { reason: String },
     /// A port cannot be bound.
     #[error("cannot listen on {address}: {source} (check the `{setting}` setting)")]
     Listen {

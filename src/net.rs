@@ -3,8 +3,11 @@
 mod stream;
 
 use std::cell::Cell;
-use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::{fs, io};
 
 use crate::config::Addresses;
 use crate::error::NodeError;
@@ -45,6 +48,32 @@ pub fn listen(
         Some(error) if listeners.is_empty() => Err(error),
         _ => Ok(listeners),
     }
+}
+
+/// Listens on the Unix socket `path`, unless the path is empty. Gives it the permissions `mode`, unless that is 0.
+/// Replaces a socket on which no process listens.
+///
+/// # Errors
+/// [`NodeError::UnixSocket`].
+pub fn listen_unix(path: &Path, mode: u32) -> Result<Option<UnixListener>, NodeError> {
+    let open = || {
+        let is_socket = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+        if is_socket
+            && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            fs::remove_file(path)?;
+        }
+        let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
+        socket.bind(&socket2::SockAddr::unix(path)?)?;
+        if mode != 0 {
+            fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+        }
+        socket.listen(BACKLOG).map(|()| socket.into())
+    };
+    (!path.as_os_str().is_empty())
+        .then(open)
+        .transpose()
+        .map_err(|source| NodeError::UnixSocket { path: path.into(), source })
 }
 
 fn open_listener(address: SocketAddr) -> io::Result<TcpListener> {

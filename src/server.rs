@@ -12,10 +12,11 @@ use gyre_storage::{StorageError, Store, StoreOptions};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::accept::{self, ListenSockets};
-use crate::client::acl_refresh;
 use crate::client::commands::gyre::backup;
 use crate::client::shared::SharedState;
 use crate::client::state::Connections;
+use crate::client::{acl_file, acl_refresh};
+use crate::config::redis_conf::RedisConf;
 use crate::config::{Config, peer_bind};
 use crate::control::{self, rejoin};
 use crate::error::NodeError;
@@ -43,6 +44,7 @@ enum ExitReason {
 pub fn serve(config: Config, starts_new_cluster: bool) -> Result<(), String> {
     logging::start(config.log_level, config.log_format);
     logging::abort_on_panic();
+    config.redis_conf.iter().for_each(RedisConf::log_ignored);
     match run(config, starts_new_cluster).map_err(|error| error.to_string())? {
         ExitReason::Signal => Ok(()),
         ExitReason::MustRejoin => Err(re_execute()),
@@ -70,6 +72,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     let sst_files_max = divide_file_descriptors(&mut config);
     let sockets = ListenSockets {
         clients: net::listen(&config.bind, config.port, "port")?,
+        unix_clients: net::listen_unix(&config.unixsocket, config.unixsocketperm)?,
         tls_clients: net::listen(&config.bind, config.tls_port, "tls-port")?,
         peers: net::listen(&peer_bind(&config)?, config.peer_port, "peer-port")?,
         http: listen_http(&config)?,
@@ -83,6 +86,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
     let node = Arc::new(Node::new(config, store, mailboxes)?);
     let shared = Arc::new(SharedState::new(node.mailboxes.len(), node.config.load().request_budget_bytes()));
+    acl_file::load_at_startup(&node, &shared.users).map_err(|reason| NodeError::AclFile { reason })?;
     acl_refresh::load_persisted(&node, &shared.users)?;
     shared.backups.load(&node.store)?;
     banner::log(&node);
@@ -137,6 +141,8 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
         tracing::info!("ignoring SIGHUP");
     }
     node.is_stopping.store(true, Ordering::Release);
+    // This fails if no Unix socket is configured. A socket that is left behind is replaced at the next start.
+    let _ = std::fs::remove_file(&node.config.load().unixsocket);
     node.reclaimer.stop();
     let control_thread = worker_threads.remove(0);
     (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.request_stop()));

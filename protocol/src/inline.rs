@@ -1,6 +1,13 @@
 //! Splits an inline command, which is one line of text, into arguments, like Redis's `sdssplitargs`.
 
-use crate::request::Span;
+use crate::request::{Args, OwnedArgs, Span};
+
+/// Splits a line of a `redis.conf`, which has the quoting rules of inline commands. Returns `None` if
+/// the quotes are unbalanced.
+pub fn split_line(line: &[u8]) -> Option<OwnedArgs> {
+    let (mut bytes, mut spans) = (Vec::new(), Vec::new());
+    split(line, &mut bytes, &mut spans).map(|()| Args::new(&bytes, &spans).to_owned())
+}
 
 /// Splits `line` into arguments, appending their unquoted bytes to `bytes` and the range of each argument
 /// within `bytes` to `spans`. Returns `None` if the quotes are unbalanced.

@@ -16,6 +16,7 @@ mod writer;
 pub use budget::{BudgetExhausted, MemoryBudget, Reservation, UNCOUNTED_BYTES};
 pub use error::ProtocolError;
 pub use http::is_http_keyword;
+pub use inline::split_line;
 pub use parser::{Limits, Parsed, Parser, parse_i64};
 pub use reply::Reply;
 pub use request::{Args, ArgsIter, OwnedArgs};

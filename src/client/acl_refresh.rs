@@ -22,6 +22,7 @@ use gyre_storage::{Hlc, KeyRef, Record};
 
 use crate::client::acl::users::{USERS_DB, USERS_KEY, Users, encoded_users};
 use crate::client::acl::{DEFAULT_USER_NAME, User};
+use crate::client::acl_file;
 use crate::client::rpc::{GET_USERS, HAS_COPY_PREFIX, REFRESH_USERS, call_all_peers};
 use crate::client::shared::SharedState;
 use crate::client::state::CommandContext;
@@ -79,6 +80,12 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
         worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, READ_LEVEL));
     let Outcome::Record(quorum_record) = quorum_record.await else { return false };
     let Ok(quorum_record) = quorum_record.into_resident() else { return false };
+    if let Some(changes) = users.startup_changes.load_full() {
+        if acl_file::apply(worker, &changes, &quorum_record).await {
+            users.startup_changes.store(None);
+        }
+        return false;
+    }
     let local_copy = users.record();
     let previous_copy = match &local_copy {
         Some(local_copy) => Some(local_copy.clone()),

@@ -60,7 +60,7 @@ pub fn write(
 }
 
 /// The value of the `flags` field, which has one letter for each state that the connection is in: `O`
-/// (monitor), `P` (subscriber), `x` (in `MULTI`), `b` (blocked), `r` (read-only), `e` (no-evict), `T`
+/// (monitor), `P` (subscriber), `x` (in `MULTI`), `b` (blocked), `r` (read-only), `U` (Unix socket), `e` (no-evict), `T`
 /// (no-touch), `t` (tracking), `B` (tracking in broadcast mode) and `R` (the client to which invalidations
 /// are redirected has disconnected). The value is `N` if no other letter applies.
 fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
@@ -70,6 +70,7 @@ fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
         (settings.multi.is_some(), 'x'),
         (entry.is_blocked(), 'b'),
         (settings.levels_before_readonly.is_some(), 'r'),
+        (entry.is_on_unix_socket(), 'U'),
         (settings.no_evict, 'e'),
         (settings.no_touch, 'T'),
         (settings.tracking.is_some(), 't'),

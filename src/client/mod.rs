@@ -37,6 +37,7 @@ mod tracking;
 mod context;
 
 // Services that commands use.
+pub mod acl_file;
 pub mod acl_refresh;
 mod blocking;
 mod channels;

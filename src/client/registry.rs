@@ -73,6 +73,10 @@ pub enum UnblockReason {
 }
 
 impl ClientEntry {
+    pub fn is_on_unix_socket(&self) -> bool {
+        self.local_address.port() == 0 && self.local_address.ip().is_loopback()
+    }
+
     /// Creates an entry. [`ClientRegistry::insert`] calls this for each accepted connection. A command that
     /// runs without a RESP connection on this node, such as one that was forwarded from another node, gets a
     /// placeholder entry, which is not added to the registry.

@@ -83,7 +83,7 @@ impl Connections {
         permit: ClientPermit,
     ) -> std::io::Result<()> {
         let stream = stream.attach()?;
-        let (address, local_address) = (stream.socket().peer_addr()?, stream.socket().local_addr()?);
+        let (address, local_address) = (stream.peer_addr()?, stream.local_addr()?);
         let file_descriptor = stream.socket().as_raw_fd();
         let (config, node) = (worker.config(), worker.node());
         let mut settings = SessionSettings::new(self.shared.clients.next_id(), &config);
@@ -155,7 +155,7 @@ impl Clients for Connections {
     ) {
         // If the socket has no peer address, the client has already disconnected.
         if let Ok(stream) = stream.attach()
-            && let Ok(address) = stream.socket().peer_addr()
+            && let Ok(address) = stream.peer_addr()
         {
             spawn_local(http::serve(Rc::clone(worker), self, (stream, address), permit, render_metrics));
         }

@@ -88,6 +88,15 @@ pub enum ConfigError {
     /// The combination of settings is invalid. The string explains why.
     #[error("{0}")]
     InvalidCombination(String),
+    /// A line of a `redis.conf` is malformed.
+    #[error("{path}, line {number}: {reason}", path = .path.display())]
+    InvalidLine { path: PathBuf, number: usize, reason: &'static str },
+    /// The setting exists only in Redis.
+    #[error("{origin} is a Redis setting: {alternative}")]
+    RedisSetting { origin: SettingSource, alternative: &'static str },
+    /// CONFIG REWRITE would make the file unusable for Redis.
+    #[error("Gyre does not rewrite a redis.conf: edit the file, or use a TOML file")]
+    RedisConfRewrite,
     /// The file is not valid TOML.
     #[error("{path} is not valid TOML: {reason}", path = .path.display())]
     InvalidToml {

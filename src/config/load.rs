@@ -8,8 +8,10 @@ use toml_edit::{DocumentMut, Item, Value};
 use super::Config;
 use super::error::{ConfigError, SettingSource};
 use super::memory;
+use super::redis_conf::{self, RedisConf};
 use super::rules;
 use super::table::{SETTINGS, Setting, find};
+use super::value::SecretString;
 
 /// Prefix of the environment variables that hold settings.
 pub const VARIABLE_PREFIX: &str = "GYRE_";
@@ -17,6 +19,10 @@ pub const VARIABLE_PREFIX: &str = "GYRE_";
 /// The name of the option that specifies the path of the config file: `--config` as a flag, and `GYRE_CONFIG`
 /// as an environment variable.
 const CONFIG_FILE_OPTION: &str = "config";
+
+/// The options that name a file with the value of a secret setting. That setting has the same name without `-file`.
+pub const SECRET_FILE_OPTIONS: [&str; 3] =
+    ["requirepass-file", "cluster-secret-file", "cluster-secret-secondary-file"];
 
 /// Explicitly set values and their sources, by setting name.
 type ExplicitValues = BTreeMap<&'static str, (SettingSource, String)>;
@@ -39,16 +45,15 @@ impl Config {
         for (name, origin, value) in from_environment.chain(from_flags) {
             if name == CONFIG_FILE_OPTION {
                 file = Some(PathBuf::from(value));
-            } else if let Some(setting) = find(&name) {
-                overrides.insert(setting.name, (origin, value));
             } else {
-                return Err(ConfigError::UnknownSetting { closest: closest_setting_name(&name), origin });
+                insert(&mut overrides, &name, origin, value)?;
             }
         }
-        let mut explicit_values = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        let (mut explicit_values, redis_conf) =
+            file.as_deref().map(read_file).transpose()?.unwrap_or_default();
         explicit_values.extend(overrides);
 
-        let mut config = Config { file, ..Config::default() };
+        let mut config = Config { file, redis_conf, ..Config::default() };
         config.set_memory(memory::default_bytes_per_node(1));
         // Apply the values in the order of `SETTINGS`, not in the order in which they were given: the
         // defaults of some settings depend on earlier settings. For example, `peer-port` depends on `port`.
@@ -96,22 +101,76 @@ pub(super) fn closest_setting_name(name: &str) -> Option<&'static str> {
         .map(|(_, name)| name)
 }
 
-fn read_file(path: &Path) -> Result<ExplicitValues, ConfigError> {
-    let document = read_document(path)?;
-    let mut explicit_values = ExplicitValues::new();
+/// The setting that the option `name` sets, either directly or from a file.
+fn find_option(name: &str) -> Option<&'static Setting> {
+    let name = name.strip_suffix("-file").filter(|_| SECRET_FILE_OPTIONS.contains(&name)).unwrap_or(name);
+    find(name).filter(|setting| setting.name == name)
+}
+
+fn unknown_option(name: &str, origin: SettingSource) -> ConfigError {
+    match redis_conf::alternative(name) {
+        Some(alternative) => ConfigError::RedisSetting { origin, alternative },
+        None => ConfigError::UnknownSetting { closest: closest_setting_name(name), origin },
+    }
+}
+
+/// Adds the option `name` to `values`.
+fn insert(
+    values: &mut ExplicitValues,
+    name: &str,
+    origin: SettingSource,
+    value: String,
+) -> Result<(), ConfigError> {
+    let Some(setting) = find_option(name) else { return Err(unknown_option(name, origin)) };
+    let value = if setting.name == name { value } else { read_secret(Path::new(&value))? };
+    values.insert(setting.name, (origin, value));
+    Ok(())
+}
+
+/// The contents of the file at `path`, without the final line break. An empty file is an error, because it would
+/// turn authentication off.
+pub fn read_secret(path: &Path) -> Result<String, ConfigError> {
+    let secret = std::fs::read_to_string(path).and_then(|text| match text.trim_end_matches(['\r', '\n']) {
+        "" => Err(std::io::Error::other("the file is empty")),
+        secret => Ok(secret.to_string()),
+    });
+    secret.map_err(|source| ConfigError::FileAccess { path: path.to_path_buf(), source })
+}
+
+/// Reads a TOML file. A file that is neither valid TOML nor named `*.toml` is read as a `redis.conf`.
+fn read_file(path: &Path) -> Result<(ExplicitValues, Option<RedisConf>), ConfigError> {
+    let mut values = ExplicitValues::new();
+    let document = match read_document(path) {
+        Err(_) if path.extension().is_none_or(|extension| extension != "toml") => {
+            return read_redis_conf(path, &mut values).map(|conf| (values, Some(conf)));
+        }
+        document => document?,
+    };
     for (key, item) in document.iter() {
         let origin = SettingSource::file(path, key);
-        let Some(setting) = find(key).filter(|setting| setting.name == key) else {
-            return Err(ConfigError::UnknownSetting { closest: closest_setting_name(key), origin });
-        };
-        let value = item.as_value().and_then(value_text).ok_or_else(|| ConfigError::BadValue {
+        let Some(setting) = find_option(key) else { return Err(unknown_option(key, origin)) };
+        let value = item_text(item).ok_or_else(|| ConfigError::BadValue {
             origin: origin.clone(),
             value: if setting.is_secret() { "<hidden>".into() } else { item.to_string().trim().into() },
             expected: setting.expected,
         })?;
-        explicit_values.insert(setting.name, (origin, value));
+        insert(&mut values, key, origin, value)?;
     }
-    Ok(explicit_values)
+    Ok((values, None))
+}
+
+fn read_redis_conf(path: &Path, values: &mut ExplicitValues) -> Result<RedisConf, ConfigError> {
+    let (mut conf, mut users) = (RedisConf::default(), String::new());
+    for (name, origin, value) in redis_conf::read(path, 0)? {
+        match (name.as_str(), values.get_mut(name.as_str())) {
+            ("user", _) => users += &format!("user {value}\n"),
+            // Redis has one line for each class of clients.
+            ("client-output-buffer-limit", Some((_, limits))) => *limits += &format!(" {value}"),
+            _ if find_option(&name).is_some() => insert(values, &name, origin, value)?,
+            _ => _ = conf.ignored_directives.insert(name),
+        }
+    }
+    Ok(RedisConf { users: SecretString::new(&users), ..conf })
 }
 
 /// Reads and parses the TOML file at `path`.

@@ -12,6 +12,7 @@ pub mod addresses;
 pub mod error;
 pub mod load;
 pub mod memory;
+pub mod redis_conf;
 #[cfg(test)]
 mod reference;
 pub mod rewrite;
@@ -61,6 +62,12 @@ pub struct Config {
     pub port: u16,
     /// The TLS client port; 0 = disabled.
     pub tls_port: u16,
+    /// The path of the Unix socket for clients; empty when unset.
+    pub unixsocket: PathBuf,
+    /// The mode of that socket; 0 leaves it to the umask.
+    pub unixsocketperm: u32,
+    /// The file that defines ACL users; empty when unset.
+    pub aclfile: PathBuf,
     /// The addresses on which the node listens for peers, if set explicitly. The function [`peer_bind`]
     /// returns the addresses that are actually used.
     pub peer_bind: Option<Addresses>,
@@ -220,6 +227,8 @@ pub struct Config {
     pub maxclients_limit: usize,
     /// The file given by `--config`, which CONFIG REWRITE writes.
     pub file: Option<PathBuf>,
+    /// Set if that file is a `redis.conf`.
+    pub redis_conf: Option<redis_conf::RedisConf>,
     /// Settings changed by CONFIG SET since startup.
     pub changed_settings: BTreeSet<&'static str>,
 }
@@ -235,6 +244,9 @@ impl Default for Config {
             bind: Addresses::default(),
             port: 6379,
             tls_port: 0,
+            unixsocket: PathBuf::new(),
+            unixsocketperm: 0,
+            aclfile: PathBuf::new(),
             peer_bind: None,
             peer_port: 6379 + PEER_PORT_OFFSET,
             seeds: Vec::new(),
@@ -308,6 +320,7 @@ impl Default for Config {
             latency_monitor_threshold_ms: 0,
             maxclients_limit: usize::MAX,
             file: None,
+            redis_conf: None,
             changed_settings: BTreeSet::new(),
         };
         config.set_memory(PLACEHOLDER_MEMORY);

@@ -21,6 +21,9 @@ impl Config {
     /// file.
     pub fn rewrite(&self) -> Result<(), ConfigError> {
         let path = self.file.as_deref().ok_or(ConfigError::NoFile)?;
+        if self.redis_conf.is_some() {
+            return Err(ConfigError::RedisConfRewrite);
+        }
         let mut document = read_document(path)?;
         self.write_into(&mut document);
         replace_file(path, document.to_string().as_bytes())
@@ -84,7 +87,7 @@ fn toml_item(setting: &Setting, text: &str) -> Item {
 }
 
 /// Atomically replaces the contents of the file at `path` with `bytes`.
-fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // If the path is a symbolic link, keep the link and replace its target.
     let path = fs::canonicalize(path)?;
     let directory = path.parent().unwrap_or(Path::new("."));

@@ -192,6 +192,17 @@ pub fn yes_no(text: &str) -> Option<bool> {
     }
 }
 
+/// Maps Redis's `loglevel` names to Gyre's, and passes other values through.
+pub fn from_redis_log_level(value: &str) -> &str {
+    match value.to_ascii_lowercase().as_str() {
+        "notice" => "info",
+        "verbose" => "debug",
+        "warning" => "warn",
+        "nothing" => "error",
+        _ => value,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

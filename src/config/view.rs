@@ -12,7 +12,7 @@ use super::load::{apply, closest_setting_name};
 use super::rules;
 use super::setting::SettingScope;
 use super::table::{SETTINGS, Setting, find};
-use super::value::{ClientMode, LogLevel};
+use super::value::{ClientMode, LogLevel, from_redis_log_level};
 
 /// Redis parameters that have a fixed value in Gyre. Setting one to that value succeeds; any other value
 /// fails. Accepting and ignoring other values would mislead clients. For example, a client that sets `save`
@@ -67,7 +67,6 @@ const FIXED_PARAMETERS: &[(&str, &str)] = &[
     ("stream-node-max-bytes", "4096"),
     ("stream-node-max-entries", "100"),
     ("supervised", "no"),
-    ("unixsocket", ""),
     ("zset-max-listpack-entries", "128"),
     ("zset-max-listpack-value", "64"),
     ("zset-max-ziplist-entries", "128"),
@@ -189,17 +188,6 @@ enum Parameter {
     Fixed(&'static str, String),
     /// A setting that can be changed at runtime.
     Setting(&'static Setting),
-}
-
-/// Maps Redis's `loglevel` names to Gyre's, and passes other values through.
-fn from_redis_log_level(value: &str) -> &str {
-    match value.to_ascii_lowercase().as_str() {
-        "notice" => "info",
-        "verbose" => "debug",
-        "warning" => "warn",
-        "nothing" => "error",
-        _ => value,
-    }
 }
 
 fn to_redis_log_level(level: LogLevel) -> &'static str {

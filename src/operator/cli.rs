@@ -9,6 +9,8 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
+use crate::config::load::{SECRET_FILE_OPTIONS, read_secret};
+use crate::config::redis_conf::ALTERNATIVES;
 use crate::config::table::SETTINGS;
 use crate::config::{Config, ConfigError};
 use crate::operator::status::CliError;
@@ -74,7 +76,13 @@ fn config(
     matches: &ArgMatches,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Config, ConfigError> {
-    let names = SETTINGS.iter().map(|setting| setting.name).chain(["config"]);
+    let redis_names = ALTERNATIVES.iter().map(|(name, _)| *name);
+    let names = SETTINGS
+        .iter()
+        .map(|setting| setting.name)
+        .chain(["config"])
+        .chain(SECRET_FILE_OPTIONS)
+        .chain(redis_names);
     let flags = names.filter_map(|name| {
         let values: Vec<&str> = matches.get_many::<String>(name)?.map(String::as_str).collect();
         Some((name.to_string(), values.join(",")))
@@ -97,7 +105,7 @@ fn dev_options(matches: &ArgMatches) -> dev::DevOptions {
 
 /// A client for the node that `--host` and `--port` specify.
 fn node_client(matches: &ArgMatches) -> status::NodeClient {
-    let password = matches.get_one::<String>("password").cloned();
+    let password = matches.get_one::<String>("password").or(matches.get_one("password-file")).cloned();
     status::NodeClient {
         host: matches.get_one("host").cloned().unwrap_or_else(|| "127.0.0.1".into()),
         port: matches.get_one("port").copied().unwrap_or(6379),
@@ -161,7 +169,7 @@ fn command() -> Command {
 
 fn server_command() -> Command {
     let file = option("config", "FILE")
-        .help("TOML configuration file; its keys are the flag names without -- [env: GYRE_CONFIG]");
+        .help("A redis.conf, or a TOML file whose keys are the flag names without -- [env: GYRE_CONFIG]");
     let defaults = Config::default();
     let settings = SETTINGS.iter().map(|setting| {
         let default = match (setting.default_rule(), (setting.read)(&defaults)) {
@@ -187,6 +195,8 @@ fn server_command() -> Command {
              example to test a backup",
         ))
         .args(settings)
+.args(SECRET_FILE_OPTIONS.map(|name| option(name, "FILE").help("File that holds this secret")))
+.args(ALTERNATIVES.iter().map(|(name, _)| option(name, "VALUE").num_args(1..).action(ArgAction::Append).hide(true)))
         .after_help(
             "Every setting can also be given as an environment variable (GYRE_MAX_CLOCK_SKEW for --max-clock-skew) or in the TOML file. \
              Flags override the environment, which overrides the file.\n\nA single node works like redis-server. To run a cluster, start \
@@ -424,6 +434,11 @@ fn client_command(name: &'static str, about: &'static str) -> Command {
             "Password; prefer the {PASSWORD_VARIABLE} environment variable, because other users of this \
              machine can see the command line"
         )))
+        .arg(
+            option("password-file", "FILE")
+                .value_parser(|path: &str| read_secret(path.as_ref()))
+                .help("File that holds the password"),
+        )
         .args(tls_arguments())
 }
 

@@ -21,8 +21,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::stall::StallDetector;
 use gyre_cluster::time::MonoMicros;
 use gyre_storage::Hlc;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
+use socket2::{Socket, TcpKeepalive};
 
 use crate::net::{SendProgress, SocketSender, StreamWriter};
 use crate::peer::shared_buffers::SharedBuffers;
@@ -77,9 +76,8 @@ pub fn time_to_store(bytes: usize) -> Duration {
 ///
 /// # Errors
 /// The OS error, most likely because the peer has disconnected.
-pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let socket = SockRef::from(stream);
+pub fn set_socket_options(socket: &Socket) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
     #[cfg(target_os = "linux")]
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     socket.set_tcp_keepalive(

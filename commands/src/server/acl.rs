@@ -35,7 +35,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Server.command("acl|load", 2, Handler::Server(ServerCommand::AclLoad))
         .flags("admin noscript loading stale")
         .since("6.0.0").complexity("O(R) for a total of R rules across all users")
-        .summary("Refresh this node's copy of the cluster's users immediately"),
+        .summary("Replace the cluster's users with those in the aclfile; without one, refresh this node's copy of the users"),
     Group::Server.command("acl|log", -2, Handler::Server(ServerCommand::AclLog))
         .flags("admin noscript loading stale").with(Traits::NODE_DIAGNOSTIC)
         .arguments("[operation:<count:integer|RESET>]").since("6.0.0")
@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Read or clear this node's log of failed logins and permission errors"),
     Group::Server.command("acl|save", 2, Handler::Server(ServerCommand::AclSave))
         .flags("admin noscript loading stale").since("6.0.0")
-        .summary("Reply OK and do nothing, because users are persisted whenever they change"),
+        .summary("Write the users to the aclfile, if there is one; the cluster persists them whenever they change"),
     Group::Server.command("acl|setuser", -3, Handler::Server(ServerCommand::AclSetuser))
         .flags("admin noscript loading stale")
         .arguments("username [rule...]").since("6.0.0").complexity("O(R) for a user with R rules")

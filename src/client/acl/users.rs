@@ -48,6 +48,16 @@ pub struct Users {
     /// Serializes refreshes, so that an older copy never replaces a newer one.
     pub refresh_lock: tokio::sync::Mutex<()>,
     pub log: AclLog,
+    /// The changes from the `aclfile` that the next refresh must apply first.
+    pub startup_changes: ArcSwapOption<UserChanges>,
+}
+
+/// The changes that bring the users in line with an ACL file.
+pub struct UserChanges {
+    pub updated: Vec<User>,
+    pub deleted: Vec<Vec<u8>>,
+    /// All users of the file, in its format.
+    pub file: Vec<u8>,
 }
 
 struct Snapshot {

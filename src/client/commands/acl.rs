@@ -12,9 +12,13 @@ use crate::client::acl::log::AclLogEntry;
 use crate::client::acl::selector::{Selector, has_whitespace_or_nul};
 use crate::client::acl::users::{USERS_DB, USERS_KEY, encoded_users};
 use crate::client::acl::{DEFAULT_USER_NAME, DeniedPart, User};
-use crate::client::acl_refresh::refresh;
+use crate::client::acl_file;
+use crate::client::acl_refresh::{refresh, refresh_users_on_all_nodes};
 use crate::client::context::SyncCommandContext;
 use crate::client::state::CommandContext;
+use crate::config::Config;
+use crate::config::rewrite::replace_file;
+use crate::worker::disk::blocking;
 
 const GENPASS_BITS_DEFAULT: i64 = 256;
 const GENPASS_BITS_MAX: i64 = 4096;
@@ -78,12 +82,41 @@ async fn as_transaction(cx: &CommandContext, args: &OwnedArgs) -> Reply {
     gyre_commands::Environment::run_as_transaction(&with_strict_quorum(cx), args).await
 }
 
-/// `ACL LOAD`: reloads the users immediately, instead of at the next periodic refresh.
+/// `ACL LOAD`: replaces the users of the cluster with those of this node's `aclfile`. Without that setting, refreshes
+/// this node's copy of the users immediately.
 pub async fn load(cx: &CommandContext) -> CommandResult {
-    if refresh(cx.worker(), &cx.shared().users).await {
-        return Ok(Reply::Ok);
+    let (users, config) = (&cx.shared().users, cx.node().config.load_full());
+    if !refresh(cx.worker(), users).await {
+        return Err(CommandError::text("UNAVAILABLE cannot load the ACL users: too few replicas responded"));
     }
-    Err(CommandError::text("UNAVAILABLE cannot load the ACL users: too few replicas responded"))
+    if !config.aclfile.as_os_str().is_empty() {
+        let new = blocking(move || acl_file::read(&config))
+            .await
+            .map_err(|reason| text_error(format!("ERR {reason}")))?;
+        let current = users.record().unwrap_or_default();
+        let changes = acl_file::replace(encoded_users(&current).map(|(name, _)| name.to_vec()), new);
+        if !acl_file::apply(cx.worker(), &changes, &current).await {
+            return Err(CommandError::text("TIMEOUT the ACL users may not have been stored: try again"));
+        }
+        refresh_users_on_all_nodes(cx).await;
+    }
+    Ok(Reply::Ok)
+}
+
+/// `ACL SAVE`: writes the users to this node's `aclfile`, if it has one. They are persistent in any case.
+pub async fn save(cx: &CommandContext) -> CommandResult {
+    let path = cx.node().config.load().aclfile.clone();
+    if !path.as_os_str().is_empty() {
+        // `requirepass` belongs to this node, so it is left out.
+        let file = acl_file::render(cx.shared().users.all(&Config::default()).iter().map(|user| &**user));
+        let written = blocking(move || replace_file(&path, &file).map(|()| file)).await;
+        acl_file::mark_applied(
+            cx.node(),
+            written.map_err(|error| text_error(format!("ERR cannot write the aclfile: {error}")))?,
+        )
+        .await;
+    }
+    Ok(Reply::Ok)
 }
 
 /// `ACL GETUSER name`.
@@ -117,9 +150,8 @@ fn permissions(selector: &Selector) -> [(&'static str, Reply); 3] {
 
 /// `ACL LIST`: a line of rules for each user.
 pub fn list(cx: &SyncCommandContext<'_>) -> Reply {
-    let describe_user = |user: &User| [b"user ", user.name.as_slice(), b" ", &user.describe()].concat();
     let all_users = cx.shared.users.all(&cx.node.config.load());
-    Reply::Array(all_users.iter().map(|user| Reply::Bulk(describe_user(user))).collect())
+    Reply::Array(all_users.iter().map(|user| Reply::Bulk(acl_file::line(user))).collect())
 }
 
 /// `ACL USERS`: the names of all users.

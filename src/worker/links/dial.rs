@@ -136,7 +136,7 @@ async fn open_stream(worker: &Worker, address: &str) -> Result<NetStream, Connec
     let connecting = TcpStream::connect(address);
     let socket =
         tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| ConnectError::TimedOut)??;
-    link::set_socket_options(&socket)?;
+    link::set_socket_options(&socket2::SockRef::from(&socket))?;
     let credentials = worker.node().tls.credentials();
     let Some(peer_tls) = credentials.as_ref().and_then(|credentials| credentials.peer_tls.as_ref()) else {
         return Ok(NetStream::Plain(socket));

@@ -137,7 +137,7 @@ async fn check_unix_user(stream: &NetStream, node: &Node) -> Result<(), ConnectE
     if is_authenticated || !node.restricts_anonymous_clients.load(Ordering::Acquire) {
         return Ok(());
     }
-    let (local, remote) = (stream.socket().local_addr()?, stream.socket().peer_addr()?);
+    let (local, remote) = (stream.local_addr()?, stream.peer_addr()?);
     match blocking(move || owner::is_same_unix_user(local, remote)).await {
         Some(true) => Ok(()),
         Some(false) => Err(ConnectError::OtherUnixUser),

@@ -63,7 +63,7 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
     spawn_local(async move {
         let _handshake_guard = handshake_guard;
         let Ok(mut stream) = stream.attach() else { return };
-        if let Err(error) = link::set_socket_options(stream.socket()) {
+        if let Err(error) = link::set_socket_options(&stream.socket()) {
             return tracing::warn!(%error, "cannot set the socket options of a peer connection");
         }
         match handshake::inbound(&mut stream, &worker).await {
@@ -83,7 +83,7 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
                 error @ (ConnectError::DuplicateProcess
                 | ConnectError::Handshake(HandshakeError::DuplicateProcess { .. })),
             ) => {
-                tracing::error!(%error, from = stream.socket().peer_addr().ok().map(|at| at.to_string()), "rejected a peer");
+                tracing::error!(%error, from = stream.peer_addr().ok().map(|at| at.to_string()), "rejected a peer");
             }
             Err(error @ ConnectError::OtherUnixUser)
                 if OTHER_USER_LOG_LIMITER.with_borrow_mut(LogLimiter::allow) =>

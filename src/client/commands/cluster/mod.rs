@@ -154,7 +154,7 @@ pub fn view(cx: &SyncCommandContext<'_>) -> Rc<AdvertisedCluster> {
 
 /// Whether the client is connected to the TLS port.
 fn uses_tls(cx: &SyncCommandContext<'_>) -> bool {
-    cx.client.local_address.port() == cx.node.config.load().tls_port
+    !cx.client.is_on_unix_socket() && cx.client.local_address.port() == cx.node.config.load().tls_port
 }
 
 fn advertised_nodes(members: &[&Member], cache_key: &ViewCacheKey) -> Vec<AdvertisedNode> {
