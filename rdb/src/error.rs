@@ -14,7 +14,9 @@ pub enum Error {
     #[error("the data is corrupt: the checksum does not match")]
     Checksum,
     /// An unknown type code, written by a newer version of Redis or by another program.
-    #[error("unknown RDB type code {0}")]
+    #[error(
+        "unknown RDB type code {0}, whose length is unknown too; an import from the running server can skip it"
+    )]
     UnknownType(u8),
     /// The input is not an RDB file.
     #[error("not a Redis RDB file")]

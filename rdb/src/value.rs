@@ -68,6 +68,9 @@ pub(crate) fn read<R: Read>(
         }
         26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Four, sink)?),
         27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Five, sink)?),
+        28 if dialect == Dialect::Redis => {
+            return skip_array(source).map(|()| Err(Unsupported("an array of Redis 8.8".into())));
+        }
         _ => return Err(Error::UnknownType(type_code)),
     }))
 }
@@ -175,6 +178,23 @@ fn reject_field_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported>
         return Err(Unsupported("a hash with per-field expiry".into()));
     }
     Ok(Value::Hash(fields.into_iter().map(|(field, value, _)| (field, value)).collect()))
+}
+
+/// Skips a sparse array: its length, an optional insertion index, and the index, tag and value of each element.
+fn skip_array<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
+    let len = source.length()?;
+    if source.length()? != 0 {
+        source.length()?;
+    }
+    for _ in 0..len {
+        source.begin_value();
+        match (source.length()?, source.length()?) {
+            (_, 0 | 3) => drop(source.string()?),
+            (_, 1 | 2) => drop(source.array::<8>()?),
+            _ => return Err(Error::Malformed("invalid array element")),
+        }
+    }
+    Ok(())
 }
 
 /// Skips data that a Redis module has written, and returns the module's name.

@@ -59,6 +59,15 @@ fn run_subcommand(matches: &ArgMatches, serve: Serve) -> Result<(), Box<dyn Erro
         "hints" => status::hints(&client(), as_json())?,
         "hot" => status::hot::hot(&client(), as_json())?,
         "top" => status::top::top(&client(), as_json())?,
+        "import" if matches.get_flag("follow") => {
+            let state_file = matches.get_one::<PathBuf>("state").map(PathBuf::as_path);
+            import::follow(
+                &client(),
+                text("source"),
+                import::FollowOptions { may_replace: matches.get_flag("replace"), state_file },
+            )?;
+        }
+        "import" if matches.get_flag("verify") => import::verify(&client(), text("source"))?,
         "import" => import::import(&client(), text("source"), matches.get_flag("keep"))?,
         import::SUPERVISOR_COMMAND => import::supervise()?,
         "export" => import::export(&client(), &path("file"))?,
@@ -276,7 +285,27 @@ fn import_command() -> Command {
     );
     client_command("import", "Import all keys from a Redis server or file")
         .arg(source)
-        .arg(flag("keep").help("Keep existing keys instead of replacing them"))
+        .arg(
+            flag("keep")
+                .conflicts_with_all(["follow", "verify"])
+                .help("Skip keys that exist, instead of replacing them; values are not merged"),
+        )
+        .arg(
+            flag("follow")
+                .help("Replicate the server until Ctrl-C, then check that both sides are identical"),
+        )
+        .arg(
+            flag("replace")
+                .requires("follow")
+                .help("Delete the cluster's existing keys, as a Redis replica does"),
+        )
+        .arg(
+            option("state", "FILE")
+                .requires("follow")
+                .value_parser(value_parser!(PathBuf))
+                .help("Save the replication offsets, so that a restart needs no new snapshot"),
+        )
+        .arg(flag("verify").help("Only compare the server with the cluster, and list the differences"))
 }
 
 fn export_command() -> Command {

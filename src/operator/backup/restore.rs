@@ -55,13 +55,13 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
             Ok(sink.queue_command(0, key, &restore_command(db, key, rows))?)
         })
     })?;
-    let mut summary = sink.finish()?;
+    let mut summary = sink.drain()?;
     // Restore the ACL users last, because they replace the cluster's current users. Afterward, the user that
     // runs the restore may no longer have access.
     if let Some(restore_users_command) = restore_users_command {
         let mut sink = Sink::open(target, false)?;
         sink.queue_command(0, b"ACL users", &restore_users_command)?;
-        summary.add(sink.finish()?);
+        summary.add(sink.drain()?);
     }
     summary.check_no_failures()?;
     println!(

@@ -60,6 +60,22 @@ pub enum ImportError {
     /// The export failed, and its partial output was deleted.
     #[error("{reason}. The export has failed, and {} was not written", file.display())]
     ExportFailed { file: PathBuf, reason: String },
+    #[error("the source and the cluster differ; differences: {count}")]
+    Differences { count: u64 },
+    #[error(
+        "the cluster is not empty, and a replica would delete its keys. Nothing was changed; use --replace to proceed"
+    )]
+    NotEmpty,
+    #[error("{}: the file belongs to another source or cluster; use --replace to start over", file.display())]
+    ForeignState { file: PathBuf },
+    #[error("the slots of the source have moved, or a master has failed over; use --replace to start over")]
+    SourceChanged,
+    #[error("interrupted before the snapshot was imported: the cluster is incomplete")]
+    NoSnapshot,
+    #[error(
+        "the source is still being written, so the cluster is not up to date. Run the command again with --state or --replace, and stop the writers before the cutover"
+    )]
+    SourceNotIdle,
     /// The handlers for SIGINT and SIGTERM cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),

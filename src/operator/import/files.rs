@@ -13,13 +13,14 @@ use std::path::{Path, PathBuf};
 use gyre_rdb::{AofReader, DumpEntry, FileItem, Value, dump};
 use indicatif::ProgressBar;
 
+use super::compression::decompress;
 use super::replay::{AofReplay, postponed_expiry_ms};
 use super::sink::{ImportValue, Sink, load_library};
 use super::{ImportError, TransferSummary};
 use crate::operator::status::{NodeClient, progress_bar};
 
 /// Memory limit for decoding one key or command.
-const DECODED_BYTES_MAX: u64 = 4 << 30;
+pub(super) const DECODED_BYTES_MAX: u64 = 4 << 30;
 /// Size of the read buffer.
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -93,7 +94,10 @@ fn load_into_staging_node(
 
 fn open(file: &Path, bar: &ProgressBar) -> Result<impl BufRead, ImportError> {
     let opened_file = File::open(file).map_err(ImportError::io(file))?;
-    Ok(BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read(opened_file)))
+    let input = decompress(BufReader::new(bar.wrap_read(opened_file))).map_err(ImportError::io(file))?;
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+    input.fill_buf().map_err(ImportError::io(file))?;
+    Ok(input)
 }
 
 /// Whether `input` begins with the first three letters of an RDB file's magic string, `REDIS` or `VALKEY`.
@@ -176,11 +180,11 @@ fn import_rdb<R: BufRead>(
             Err(read_error) => error = Some(read_error),
         }
     }
-    summary.add(sink.finish()?);
+    summary.add(sink.drain()?);
     error.map_or_else(|| Ok(file.into_input()), |error| Err(to_error(error)))
 }
 
-fn queue_entry(
+pub(super) fn queue_entry(
     sink: &mut Sink,
     summary: &mut TransferSummary,
     entry: &DumpEntry,

@@ -1,18 +1,25 @@
 //! `gyre import` and `gyre export`: migrate keys from Redis to Gyre, and from Gyre to Redis.
 //!
-//! Whatever the source of an import, the cluster receives only the final value and the final absolute expiry
+//! Except with [`follow`](mod@follow), the cluster receives only the final value and the final absolute expiry
 //! time of each key, in one atomic and idempotent write ([`sink`]). An import that fails or is killed may
 //! therefore leave keys missing, but it never leaves a key with a wrong value. Running the import again adds
 //! the missing keys. To obtain the final values from an append-only file, the importer [replays](replay) the
 //! file's commands on a temporary [staging node](staging).
 
+pub(super) mod compare;
+mod compression;
 mod error;
 mod export;
 mod files;
+mod follow;
+mod large;
 mod replay;
 pub(super) mod server;
 pub(super) mod sink;
+mod source;
 mod staging;
+mod users;
+mod verify;
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -25,6 +32,8 @@ use signal_hook::iterator::Signals;
 
 pub use error::ImportError;
 pub use export::export;
+pub use follow::{FollowOptions, follow};
+use source::Shard;
 pub use staging::{SUPERVISOR_COMMAND, supervise};
 
 use super::status::{NodeClient, key_count_text};
@@ -47,9 +56,9 @@ const UNFINISHED: &str = "The import is unfinished: keys are missing, but every 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransferSummary {
     /// Keys that were written.
-    keys_written: u64,
-    /// Keys that the cluster did not write. In an import, these keys already existed. In a restore, their
-    /// database was emptied by `FLUSHDB` or `FLUSHALL` after the backup was taken.
+    pub keys_written: u64,
+    /// Keys that the cluster did not write. In an import, these keys already existed. In a restore, the
+    /// cluster had the same or newer rows.
     pub keys_skipped: u64,
     /// Commands of an append-only file that were replayed successfully.
     commands_replayed: u64,
@@ -135,13 +144,24 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     // Connect first, so that a wrong address or password is reported before a long replay.
     target.connect()?;
     let summary = if is_server {
-        server::import(target, source, keep_existing)?
-    } else {
+        let shards = Shard::discover(source)?;
         eprintln!("{START_NOTICE}");
+        server::import(target, &shards, keep_existing).map_err(ImportError::into_partial_import_error)?
+    } else {
+        eprintln!(
+            "{START_NOTICE}\nleft out: ACL users, which Redis does not store in this file; see the setting aclfile"
+        );
         files::import(target, source.as_ref(), keep_existing)?
     };
     println!("Imported {}", summary.text(started.elapsed()));
     summary.check_no_failures()
+}
+
+/// Compares all keys of the server at `url` with those of `target`, and prints the differences. Changes nothing.
+pub fn verify(target: &NodeClient, url: &str) -> Result<(), ImportError> {
+    let key_count = verify::verify(target, &Shard::discover(url)?)?;
+    println!("Both sides are identical: {}", key_count_text(key_count));
+    Ok(())
 }
 
 /// Installs a handler for SIGINT and SIGTERM, which prints that the import is unfinished and exits the

@@ -224,7 +224,7 @@ impl AofReplay {
             })?;
         }
         bar.finish_and_clear();
-        summary.add(sink.finish()?);
+        summary.add(sink.drain()?);
         Ok(summary)
     }
 }
@@ -236,7 +236,7 @@ pub(super) fn postponed_expiry_ms(expiry_ms: u64) -> u64 {
 
 /// The database and name of each key that the command `args` may change when it runs with database `db`
 /// selected.
-fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
+pub(super) fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     // For an unknown command, assume the common case: the first argument is the key.
     let Some(command) = table::find_by_args(args) else {
         return Vec::from_iter(args.get(1).map(|key| (db, key)));

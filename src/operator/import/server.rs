@@ -8,25 +8,20 @@
 //! therefore read both before and after the `DUMP`, and if it has changed, the key is read again in a
 //! transaction. Using a transaction for every key would be much slower if the source is a Gyre cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use gyre_commands::error::ErrorCode;
 use gyre_rdb::restore;
 use indicatif::ProgressBar;
-use redis::{
-    Client, Connection, ConnectionAddr, ConnectionInfo, ConnectionLike, FromRedisValue, IntoConnectionInfo,
-    RedisError, Value,
-};
+use redis::{Connection, ConnectionLike, FromRedisValue, RedisError, Value};
 
-use super::sink::{IO_TIMEOUT, ImportValue, Sink, load_library};
-use super::{ImportError, TransferSummary};
-use crate::operator::status::{NodeClient, error_code, error_text, progress_bar};
+use super::sink::{ImportValue, Sink, connect, load_library};
+use super::source::Shard;
+use super::{ImportError, TransferSummary, users};
+use crate::operator::status::{CliError, NodeClient, error_code, error_text, progress_bar};
 use crate::worker::node::wall_us;
 
-/// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
-/// server treats the TLS handshake as an incomplete request, and waits indefinitely for the rest.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `COUNT` of each `SCAN`.
 const SCAN_COUNT: usize = 1_000;
 /// The initial number of keys per pipeline. The size of each later pipeline is chosen so that its replies add
@@ -41,17 +36,17 @@ const STRING_BYTES_MAX: u64 = 1 << 30;
 pub(super) const PROGRESS_TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
 
 /// A key read from a server.
-pub(super) struct DumpedKey {
-    pub(super) name: Vec<u8>,
+pub struct DumpedKey {
+    pub name: Vec<u8>,
     /// When the key expires, as a Unix time in milliseconds.
-    pub(super) expiry_ms: Option<u64>,
+    pub expiry_ms: Option<u64>,
     /// The reply to `DUMP`.
-    pub(super) payload: Vec<u8>,
+    pub payload: Vec<u8>,
 }
 
 impl DumpedKey {
     /// Queues a command that writes this key to database `db`.
-    pub(super) fn queue_write(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
+    pub fn queue_write(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
         // A payload whose first byte is 0 holds a string. Decode it, because `SET` is faster than `RESTORE`.
         let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
         let value = match &string {
@@ -85,7 +80,17 @@ impl ExpirySource {
         }
     }
 
-    fn command(self) -> &'static str {
+    /// The most exact method that the server on `connection` supports.
+    pub(super) fn of(connection: &mut Connection) -> ExpirySource {
+        match redis::cmd("PEXPIRETIME").arg("").exec(connection) {
+            Err(error) if matches!(error_code(&error), ErrorCode::UnknownCommand | ErrorCode::NoPerm) => {
+                ExpirySource::Relative { skew_ms: 0 }
+            }
+            _ => ExpirySource::Absolute,
+        }
+    }
+
+    pub(super) fn command(self) -> &'static str {
         match self {
             ExpirySource::Absolute => "PEXPIRETIME",
             ExpirySource::Relative { .. } => "PTTL",
@@ -95,7 +100,7 @@ impl ExpirySource {
     /// The number of milliseconds to add to the result of [`ExpirySource::command`] to obtain an absolute
     /// expiry time. For `PTTL` that number is the current Unix time, so call this method as soon as the
     /// result has arrived.
-    fn base_time_ms(self) -> u64 {
+    pub(super) fn base_time_ms(self) -> u64 {
         match self {
             ExpirySource::Absolute => 0,
             ExpirySource::Relative { skew_ms } => now_ms().saturating_add_signed(skew_ms),
@@ -103,102 +108,101 @@ impl ExpirySource {
     }
 }
 
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     wall_us() / 1_000
 }
 
-/// Imports all keys from the server at `url`, or from all masters if that server is part of a Redis Cluster.
+/// Imports all keys, function libraries and users of `shards`.
 pub(super) fn import(
     target: &NodeClient,
-    url: &str,
+    shards: &[Shard],
     keep_existing: bool,
 ) -> Result<TransferSummary, ImportError> {
-    let info = url.into_connection_info().map_err(|_| ImportError::BadUrl)?;
-    let connection =
-        connect(info.clone()).map_err(|error| ImportError::server(&info.addr().to_string(), &error))?;
-    eprintln!("{}", super::START_NOTICE);
-    import_from_all_masters(target, connection, &info, database_in_url(url), keep_existing)
-        .map_err(ImportError::into_partial_import_error)
-}
-
-/// The part of [`import`] that writes to the cluster. `first_connection` is connected to the server `info`.
-fn import_from_all_masters(
-    target: &NodeClient,
-    mut first_connection: Connection,
-    info: &ConnectionInfo,
-    database: Option<u64>,
-    keep_existing: bool,
-) -> Result<TransferSummary, ImportError> {
-    let name = info.addr().to_string();
-    let to_error = |error: RedisError| ImportError::server(&name, &error);
-    let mut summary = TransferSummary::default();
-    match libraries(&mut first_connection) {
-        Ok(libraries) => {
-            libraries.iter().try_for_each(|library| load_library(target, library, &mut summary))?;
-        }
-        Err(error) if error.code().is_some() => {
-            summary.record_failure(b"function libraries (FUNCTION LIST)", &error_text(&error));
-        }
-        Err(error) => return Err(to_error(error)),
-    }
     let (mut sink, expiry_source) = (Sink::open(target, keep_existing)?, ExpirySource::for_target(target));
-    let master_addresses = masters(&mut first_connection, info.addr()).map_err(to_error)?;
-    if master_addresses.is_empty() {
-        import_from(&mut first_connection, &name, database, expiry_source, &mut sink)?;
+    let mut summary = TransferSummary::default();
+    for shard in shards {
+        let connection = &mut shard.connect()?;
+        copy_libraries(target, shard, connection, &mut summary)?;
+        let (databases, key_count) = shard_databases(shard, connection)?;
+        let bar = progress_bar(key_count, PROGRESS_TEMPLATE);
+        for db in databases {
+            for_each_key(connection, &shard.name(), (db, expiry_source), &bar, |key| {
+                key.queue_write(db, &mut sink)
+            })?;
+        }
+        bar.finish_and_clear();
     }
-    for (host, port) in master_addresses {
-        let name = format!("{host}:{port}");
-        let address = match info.addr().clone() {
-            ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
-                ConnectionAddr::TcpTls { host, port, insecure, tls_params }
-            }
-            _ => ConnectionAddr::Tcp(host, port),
-        };
-        let connection = connect(info.clone().set_addr(address));
-        let mut connection = connection.map_err(|error| ImportError::server(&name, &error))?;
-        import_from(&mut connection, &name, None, expiry_source, &mut sink)?;
-    }
-    summary.add(sink.finish()?);
+    summary.add(sink.drain()?);
+    users::import(target, shards, keep_existing)?;
     Ok(summary)
 }
 
-fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
-    let mut connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
-    // Without these timeouts, a source that vanishes without closing the connection would stall the import
-    // forever.
-    connection.set_read_timeout(Some(IO_TIMEOUT))?;
-    connection.set_write_timeout(Some(IO_TIMEOUT))?;
-    // Detect a missing password before anything is imported. An ACL rule that forbids `PING` is harmless.
-    match redis::cmd("PING").exec(&mut connection) {
-        Err(error) if error.code().is_none() || error_code(&error) == ErrorCode::NoAuth => Err(error),
-        _ => Ok(connection),
-    }
-}
-
-/// The database number in `url`, if it has one: 3 for `redis://host:6379/3`.
-fn database_in_url(url: &str) -> Option<u64> {
-    url.split_once("://")?.1.split_once('/')?.1.split('?').next()?.parse().ok()
-}
-
-fn import_from(
+/// Loads the function libraries of `shard` into `target`.
+pub(super) fn copy_libraries(
+    target: &NodeClient,
+    shard: &Shard,
     connection: &mut Connection,
-    name: &str,
-    only_db: Option<u64>,
-    expiry_source: ExpirySource,
-    sink: &mut Sink,
+    summary: &mut TransferSummary,
 ) -> Result<(), ImportError> {
-    let databases_and_key_count = match only_db {
+    match libraries(connection) {
+        Ok(libraries) => libraries.iter().try_for_each(|library| load_library(target, library, summary))?,
+        Err(error) if error.code().is_some() => {
+            summary.record_failure(b"function libraries (FUNCTION LIST)", &error_text(&error))
+        }
+        Err(error) => return Err(shard.error()(error)),
+    }
+    Ok(())
+}
+
+/// Like [`databases`], for those that are imported from `shard`.
+pub(super) fn shard_databases(
+    shard: &Shard,
+    connection: &mut Connection,
+) -> Result<(Vec<u64>, u64), ImportError> {
+    let result = match shard.only_db {
         Some(db) => key_counts(connection).map(|counts| (vec![db], counts.get(&db).copied().unwrap_or(0))),
         None => databases(connection),
     };
-    let (databases, key_count) =
-        databases_and_key_count.map_err(|error| ImportError::server(name, &error))?;
-    let bar = progress_bar(key_count, PROGRESS_TEMPLATE);
-    for db in databases {
-        for_each_key(connection, name, (db, expiry_source), &bar, |key| key.queue_write(db, sink))?;
+    result.map_err(shard.error())
+}
+
+/// Calls `visit` with each page of the keys in database `db` of `target` whose names match `pattern`.
+pub fn for_each_page<E: From<CliError>>(
+    target: &NodeClient,
+    db: u64,
+    pattern: &str,
+    mut visit: impl FnMut(Vec<Vec<u8>>) -> Result<(), E>,
+) -> Result<(), E> {
+    let (connection, mut cursor) = (&mut connect(target)?, 0u64);
+    redis::cmd("SELECT").arg(db).exec(connection).map_err(|error| target.error(&error))?;
+    loop {
+        let page = redis::cmd("SCAN")
+            .arg(cursor)
+            .arg("MATCH")
+            .arg(pattern)
+            .arg("COUNT")
+            .arg(SCAN_COUNT)
+            .query(connection);
+        let (next, names) = page.map_err(|error| target.error(&error))?;
+        visit(names)?;
+        if next == 0 {
+            return Ok(());
+        }
+        cursor = next;
     }
-    bar.finish_and_clear();
-    Ok(())
+}
+
+/// The number of keys in each database of `target`.
+pub fn database_sizes(target: &NodeClient) -> Result<BTreeMap<u64, u64>, CliError> {
+    let connection = &mut connect(target)?;
+    let sizes = databases(connection).and_then(|(databases, _)| {
+        let mut pipeline = redis::pipe();
+        for db in &databases {
+            pipeline.cmd("SELECT").arg(db).ignore().cmd("DBSIZE");
+        }
+        Ok(databases.into_iter().zip(pipeline.query::<Vec<u64>>(connection)?).collect())
+    });
+    sizes.map_err(|error| target.error(&error))
 }
 
 /// Returns the indexes of all databases of the server, and the approximate total number of keys. Databases
@@ -232,30 +236,6 @@ fn key_counts(connection: &mut Connection) -> Result<BTreeMap<u64, u64>, RedisEr
         Some((db.parse().ok()?, fields.split(',').next()?.parse().ok()?))
     };
     Ok(info.lines().filter_map(parse_line).collect())
-}
-
-/// The masters of the Redis Cluster that the server at `address` belongs to. Empty if the server is not in
-/// cluster mode.
-fn masters(
-    connection: &mut Connection,
-    address: &ConnectionAddr,
-) -> Result<BTreeSet<(String, u16)>, RedisError> {
-    let info: String = redis::cmd("INFO").arg("cluster").query(connection)?;
-    if !info.contains("cluster_enabled:1") {
-        return Ok(BTreeSet::new());
-    }
-    let slots: Vec<Vec<Value>> = redis::cmd("CLUSTER").arg("SLOTS").query(connection)?;
-    // Each entry has the first slot, the last slot, and then the nodes, master first.
-    let master = |range: &Vec<Value>| {
-        let node = range.get(2)?.as_sequence()?;
-        let host = String::from_redis_value_ref(node.first()?).ok().filter(|host| !host.is_empty());
-        let default_host = || match address {
-            ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => host.clone(),
-            _ => "127.0.0.1".into(),
-        };
-        Some((host.unwrap_or_else(default_host), u16::from_redis_value_ref(node.get(1)?).ok()?))
-    };
-    Ok(slots.iter().filter_map(master).collect())
 }
 
 /// The source code of the server's function libraries. Empty if the server is too old to support functions.
@@ -350,6 +330,7 @@ mod tests {
 
     use redis::RedisResult;
 
+    use super::super::source::database_in_url;
     use super::*;
 
     /// A mock server that answers each command with the next reply from its queue.

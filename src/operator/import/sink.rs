@@ -4,14 +4,15 @@
 //! so a batch is retried after a transient error or a lost connection.
 
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
+use std::thread;
 use std::time::Duration;
 
 use gyre_commands::error::ErrorCode;
 use parking_lot::Mutex;
 use redis::{Cmd, ConnectionLike, ServerError, Value};
 
+use super::large::{LargeCollection, PAYLOAD_BYTES_MIN};
 use super::{ImportError, TransferSummary};
 use crate::operator::status::{CliError, NodeClient};
 
@@ -42,15 +43,20 @@ struct Batch {
     db: u64,
     keys: Vec<Vec<u8>>,
     commands: Vec<u8>,
+    /// If set, the batch has one key, and no commands.
+    large: Option<LargeCollection>,
 }
+
+/// A batch, and where to report its failure. Dropping the sender reports its completion.
+type QueuedBatch = (Batch, Sender<CliError>);
 
 /// The destination of imported keys. It groups the commands that write the keys into batches, and several
 /// writer threads send the batches to one node of the cluster.
 pub struct Sink {
     keep_existing: bool,
     batch: Batch,
-    queue: SyncSender<Batch>,
-    writers: Vec<JoinHandle<Result<(), CliError>>>,
+    queue: SyncSender<QueuedBatch>,
+    failures: (Sender<CliError>, Receiver<CliError>),
     summary: Arc<Mutex<TransferSummary>>,
 }
 
@@ -61,13 +67,13 @@ impl Sink {
         // The queue is bounded, so the thread that reads the source blocks if the writer threads fall behind.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);
         let (batches, summary) = (Arc::new(Mutex::new(batches)), Arc::default());
-        let mut writers = Vec::new();
+
         for _ in 0..CONNECTIONS {
             let (batches, summary) = (Arc::clone(&batches), Arc::clone(&summary));
             let mut writer = BatchWriter { target: target.clone(), connection: connect(target)?, summary };
-            writers.push(thread::spawn(move || writer.run(&batches)));
+            thread::spawn(move || writer.run(&batches));
         }
-        Ok(Sink { keep_existing, batch: Batch::default(), queue, writers, summary })
+        Ok(Sink { keep_existing, batch: Batch::default(), queue, failures: mpsc::channel(), summary })
     }
 
     /// Queues the write of a key that expires at the Unix time `expiry_ms`. The expiry time is absolute, so a
@@ -79,6 +85,16 @@ impl Sink {
         expiry_ms: Option<u64>,
         value: ImportValue<'_>,
     ) -> Result<(), ImportError> {
+        if let ImportValue::DumpPayload(payload) = value
+            && payload.len() >= PAYLOAD_BYTES_MIN
+        {
+            self.flush()?;
+            let large =
+                LargeCollection { payload: payload.to_vec(), expiry_ms, keep_existing: self.keep_existing };
+            self.batch = Batch { db, keys: vec![key.to_vec()], commands: Vec::new(), large: Some(large) };
+            // Several such collections at a time would multiply the memory that the node needs.
+            return self.wait();
+        }
         self.queue_command(db, key, &command(key, expiry_ms, value, self.keep_existing))
     }
 
@@ -95,30 +111,26 @@ impl Sink {
         Ok(())
     }
 
-    /// Passes the current batch to the writer threads. If they have all failed, returns the error of one of
-    /// them.
+    /// Passes the current batch to the writer threads. Fails if an earlier batch has failed.
     fn flush(&mut self) -> Result<(), ImportError> {
         let batch = std::mem::take(&mut self.batch);
-        if !batch.keys.is_empty() && self.queue.send(batch).is_err() {
-            return self.join();
+        if !batch.keys.is_empty() {
+            // This fails only if all threads have reported a failure.
+            let _ = self.queue.send((batch, self.failures.0.clone()));
         }
-        Ok(())
+        self.failures.1.try_recv().map_or(Ok(()), |error| Err(error.into()))
     }
 
-    fn join(&mut self) -> Result<(), ImportError> {
-        for writer in self.writers.drain(..) {
-            writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        }
-        Ok(())
-    }
-
-    /// Waits until all queued writes have completed.
-    pub fn finish(mut self) -> Result<TransferSummary, ImportError> {
+    fn wait(&mut self) -> Result<(), ImportError> {
         self.flush()?;
-        // Replace the queue's sender in order to drop it. The writer threads then exit once the queue is
-        // empty.
-        self.queue = mpsc::sync_channel(0).0;
-        self.join()?;
+        let (sender, failures) = std::mem::replace(&mut self.failures, mpsc::channel());
+        drop(sender);
+        failures.recv().map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Waits until all queued writes have completed. Returns the results since the previous call.
+    pub fn drain(&mut self) -> Result<TransferSummary, ImportError> {
+        self.wait()?;
         Ok(std::mem::take(&mut self.summary.lock()))
     }
 }
@@ -177,14 +189,14 @@ struct BatchWriter {
 }
 
 impl BatchWriter {
-    fn run(&mut self, batches: &Mutex<Receiver<Batch>>) -> Result<(), CliError> {
+    fn run(&mut self, batches: &Mutex<Receiver<QueuedBatch>>) {
         loop {
             let next_batch = batches.lock().recv();
-            let Ok(batch) = next_batch else { return Ok(()) };
+            let Ok((batch, failures)) = next_batch else { return };
             let mut attempts = 1;
             while let Err(error) = self.write(&batch, attempts > 1) {
                 if attempts == ATTEMPTS_MAX {
-                    return Err(error);
+                    return drop(failures.send(error));
                 }
                 if attempts == 1 {
                     eprintln!("retrying: {error}");
@@ -210,6 +222,24 @@ impl BatchWriter {
         Ok(replies)
     }
 
+    fn write_large(&self, db: u64, key: &[u8], large: &LargeCollection) -> Result<Value, CliError> {
+        let connection = &mut connect(&self.target)?;
+        let restore =
+            || command(key, large.expiry_ms, ImportValue::DumpPayload(&large.payload), large.keep_existing);
+        let result = redis::cmd("SELECT")
+            .arg(db)
+            .exec(connection)
+            .and_then(|()| large.write(connection, key, restore));
+        result.or_else(|error| {
+            let transient_error = self.target.error(&error);
+            ServerError::try_from(error)
+                .ok()
+                .filter(is_permanent)
+                .map(Value::ServerError)
+                .ok_or(transient_error)
+        })
+    }
+
     /// Writes one batch. If this returns an error, the caller should retry the batch.
     fn write(&mut self, batch: &Batch, is_retry: bool) -> Result<(), CliError> {
         // Reconnect for a retry. After a timeout, the old connection may hold half a request, or late replies
@@ -226,7 +256,10 @@ impl BatchWriter {
             batch.keys.iter().for_each(|key| self.summary.lock().record_failure(key, &reason));
             return Ok(());
         }
-        let replies = self.send_pipeline(&batch.commands, batch.keys.len())?;
+        let replies = match (&batch.large, &batch.keys[..]) {
+            (Some(large), [key]) => vec![self.write_large(batch.db, key, large)?],
+            _ => self.send_pipeline(&batch.commands, batch.keys.len())?,
+        };
         let mut summary = self.summary.lock();
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {

@@ -1,0 +1,118 @@
+//! Writes a collection that may be too large for one `RESTORE`. Its elements are added to a temporary key, a few at a
+//! time, and `RENAME` then replaces the real key atomically.
+
+use std::time::Duration;
+
+use gyre_rdb::Value;
+use redis::{Cmd, Connection, RedisResult};
+
+use crate::worker::node::wall_us;
+
+/// A smaller `DUMP` payload always fits in one `RESTORE`.
+pub(super) const PAYLOAD_BYTES_MIN: usize = 1 << 20;
+/// `RESTORE` needs memory for several copies of its payload, so the payload is limited to this share of `memory`.
+const MEMORY_DIVISOR: usize = 4;
+/// The approximate size of the commands in one round trip.
+const PIPELINE_BYTES: usize = 256 << 10;
+/// How long `RESTORE` or `RENAME` may take, and how long the temporary key of an interrupted import remains.
+const TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// A large collection, and the options of its `RESTORE`.
+#[derive(Debug)]
+pub(super) struct LargeCollection {
+    pub(super) payload: Vec<u8>,
+    pub(super) expiry_ms: Option<u64>,
+    pub(super) keep_existing: bool,
+}
+
+impl LargeCollection {
+    /// Writes the collection to `key`, with the command `restore` if possible. Returns a reply like that of `SET`.
+    pub(super) fn write(
+        &self,
+        connection: &mut Connection,
+        key: &[u8],
+        restore: impl Fn() -> Cmd,
+    ) -> RedisResult<redis::Value> {
+        connection.set_read_timeout(Some(TIME_MAX))?;
+        let settings: Vec<(String, usize)> = redis::cmd("CONFIG")
+            .arg(&["GET", "memory", "proto-max-bulk-len"])
+            .query(connection)
+            .unwrap_or_default();
+        if settings.iter().all(|(_, bytes)| self.payload.len() <= bytes / MEMORY_DIVISOR) {
+            match restore().query(connection) {
+                Err(error) if matches!(error.code(), Some("ERR" | "OOM")) => {}
+                result => return result,
+            }
+        }
+        let temporary = &format!("gyre-import:{:032x}", rand::random::<u128>());
+        let result = match self.add_elements(connection, temporary) {
+            Ok(true) => self.rename(connection, temporary, key),
+            Ok(false) => restore().query(connection),
+            Err(error) => Err(error),
+        };
+        // If this fails, the key expires.
+        let _ = redis::cmd("DEL").arg(temporary).exec(connection);
+        result
+    }
+
+    /// Returns `false` if the value can be written only by `RESTORE`.
+    fn add_elements(&self, connection: &mut Connection, key: &str) -> RedisResult<bool> {
+        let (mut pipeline, mut bytes, mut result) = (redis::pipe(), 0, Ok(true));
+        let mut add = |part: Value, is_last: bool| {
+            let Some(command) = add_command(key, &part).filter(|_| matches!(result, Ok(true))) else {
+                return result.iter_mut().for_each(|is_written| *is_written = false);
+            };
+            bytes += command.get_packed_command().len();
+            pipeline.add_command(command);
+            if is_last || bytes >= PIPELINE_BYTES {
+                result =
+                    pipeline.cmd("EXPIRE").arg(key).arg(TIME_MAX.as_secs()).exec(connection).map(|()| true);
+                (pipeline, bytes) = (redis::pipe(), 0);
+            }
+        };
+        let Ok(last_part) = gyre_rdb::restore_in_parts(&self.payload, u64::MAX, &mut |part| add(part, false))
+        else {
+            return Ok(false);
+        };
+        add(last_part, true);
+        result
+    }
+
+    fn rename(&self, connection: &mut Connection, temporary: &str, key: &[u8]) -> RedisResult<redis::Value> {
+        redis::cmd(if self.expiry_ms.is_some() { "PEXPIREAT" } else { "PERSIST" })
+            .arg(temporary)
+            .arg(self.expiry_ms)
+            .exec(connection)?;
+        match redis::cmd(if self.keep_existing { "RENAMENX" } else { "RENAME" })
+            .arg(temporary)
+            .arg(key)
+            .query(connection)
+        {
+            Ok(redis::Value::Int(0)) => Ok(redis::Value::Nil),
+            // The value has expired.
+            Err(_) if self.expiry_ms.is_some_and(|at_ms| at_ms <= wall_us() / 1_000) => {
+                if self.keep_existing {
+                    Ok(redis::Value::Nil)
+                } else {
+                    redis::cmd("DEL").arg(key).query(connection)
+                }
+            }
+            result => result,
+        }
+    }
+}
+
+/// The command that adds the elements of `part` to `key`.
+fn add_command(key: &str, part: &Value) -> Option<Cmd> {
+    let mut command = Cmd::new();
+    match part {
+        Value::List(values) => command.arg("RPUSH").arg(key).arg(values),
+        Value::Set(members) => command.arg("SADD").arg(key).arg(members),
+        Value::Hash(fields) => command.arg("HSET").arg(key).arg(fields),
+        Value::SortedSet(members) => members
+            .iter()
+            .fold(command.arg("ZADD").arg(key), |command, (name, score)| command.arg(score).arg(name)),
+        Value::String(_) | Value::Stream(_) => return None,
+    };
+    Some(command)
+}

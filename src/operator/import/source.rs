@@ -1,0 +1,111 @@
+//! A running Redis server or Redis Cluster to import from.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use gyre_commands::error::ErrorCode;
+use gyre_storage::{SLOTS, SlotRange, SlotSet};
+use redis::{
+    Client, Connection, ConnectionAddr, ConnectionInfo, FromRedisValue, IntoConnectionInfo, RedisError, Value,
+};
+
+use super::ImportError;
+use super::sink::IO_TIMEOUT;
+use crate::operator::status::error_code;
+
+/// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
+/// server treats the TLS handshake as an incomplete request, and waits indefinitely for the rest.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A standalone server, or one master of a Redis Cluster.
+#[derive(Clone)]
+pub(super) struct Shard {
+    pub(super) info: ConnectionInfo,
+    pub(super) slots: SlotSet,
+    /// The only database to import, if the URL names one.
+    pub(super) only_db: Option<u64>,
+}
+
+impl Shard {
+    /// The shards of the server at `url`. There is at least one.
+    pub(super) fn discover(url: &str) -> Result<Vec<Shard>, ImportError> {
+        let info = url.into_connection_info().map_err(|_| ImportError::BadUrl)?;
+        let server = Shard { info, slots: SlotSet::all(), only_db: database_in_url(url) };
+        server.all(&mut server.connect()?).map_err(server.error())
+    }
+
+    /// All shards of the cluster that this one belongs to, according to `connection`.
+    pub(super) fn all(&self, connection: &mut Connection) -> Result<Vec<Shard>, RedisError> {
+        let info: String = redis::cmd("INFO").arg("cluster").query(connection)?;
+        if !info.contains("cluster_enabled:1") {
+            return Ok(vec![self.clone()]);
+        }
+        let mut shards = BTreeMap::new();
+        // Each entry has the first slot, the last slot, and then the nodes, master first.
+        for range in redis::cmd("CLUSTER").arg("SLOTS").query::<Vec<Vec<Value>>>(connection)? {
+            let [first, last, Value::Array(master), ..] = &range[..] else { continue };
+            let [host, port, ..] = &master[..] else { continue };
+            let host = String::from_redis_value_ref(host).ok().filter(|host| !host.is_empty());
+            let address =
+                with_host_and_port(self.info.addr().clone(), host, u16::from_redis_value_ref(port)?);
+            let shard = shards.entry(address.to_string()).or_insert_with(|| Shard {
+                info: self.info.clone().set_addr(address),
+                slots: SlotSet::default(),
+                only_db: self.only_db,
+            });
+            let slots = SlotRange {
+                first: u16::from_redis_value_ref(first)?,
+                last: u16::from_redis_value_ref(last)?.min(SLOTS - 1),
+            };
+            slots.iter().for_each(|slot| shard.slots.insert(slot));
+        }
+        Ok(if shards.is_empty() { vec![self.clone()] } else { shards.into_values().collect() })
+    }
+
+    pub(super) fn name(&self) -> String {
+        self.info.addr().to_string()
+    }
+
+    pub(super) fn includes_db(&self, db: u64) -> bool {
+        self.only_db.is_none_or(|only_db| only_db == db)
+    }
+
+    pub(super) fn connect(&self) -> Result<Connection, ImportError> {
+        connect(self.info.clone()).map_err(self.error())
+    }
+
+    /// A function for `map_err` that names this shard in an error.
+    pub(super) fn error(&self) -> impl Fn(RedisError) -> ImportError {
+        |error| ImportError::server(&self.name(), &error)
+    }
+}
+
+fn with_host_and_port(
+    mut address: ConnectionAddr,
+    new_host: Option<String>,
+    new_port: u16,
+) -> ConnectionAddr {
+    let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) = &mut address else {
+        return ConnectionAddr::Tcp(new_host.unwrap_or_else(|| "127.0.0.1".into()), new_port);
+    };
+    (*host, *port) = (new_host.unwrap_or_else(|| host.clone()), new_port);
+    address
+}
+
+fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
+    let mut connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
+    // Without these timeouts, a source that vanishes without closing the connection would stall the import
+    // forever.
+    connection.set_read_timeout(Some(IO_TIMEOUT))?;
+    connection.set_write_timeout(Some(IO_TIMEOUT))?;
+    // Detect a missing password before anything is imported. An ACL rule that forbids `PING` is harmless.
+    match redis::cmd("PING").exec(&mut connection) {
+        Err(error) if error.code().is_none() || error_code(&error) == ErrorCode::NoAuth => Err(error),
+        _ => Ok(connection),
+    }
+}
+
+/// The database number in `url`, if it has one: 3 for `redis://host:6379/3`.
+pub(super) fn database_in_url(url: &str) -> Option<u64> {
+    url.split_once("://")?.1.split_once('/')?.1.split(['?', '#']).next()?.parse().ok()
+}
