@@ -202,7 +202,13 @@ impl Session {
         if self.settings.multi.is_some() && !command.has(Traits::SKIPS_MULTI_QUEUE) {
             return self.queue(command, args, tick);
         }
-        if tick.core.is_write_paused(tick.now.mono, || self.written_key_hashes(command, args)) {
+        let is_paused_for_backup = self.connections.shared.backups.are_writes_paused(tick.now.mono)
+            && (command.flags.contains(Flags::WRITE)
+                || command.runs_script()
+                || command.is(ServerCommand::Exec));
+        if is_paused_for_backup
+            || tick.core.is_write_paused(tick.now.mono, || self.written_key_hashes(command, args))
+        {
             self.mark_active(tick);
             self.waiting_for = Some(WaitingFor::Backpressure);
             return Dispatch::MustWait;

@@ -1,6 +1,8 @@
 //! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`,
 //! `hot`, `repair`, `compact`, `top`, `import`, `export`, `backup`, `restore`, `manual`, `version`.
 
+mod transfer;
+
 use std::error::Error;
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -9,13 +11,16 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
+use self::transfer::{
+    backup_command, export_command, import_command, restore_command, run_backup, run_import, run_restore,
+};
 use crate::config::load::{SECRET_FILE_OPTIONS, read_secret};
 use crate::config::redis_conf::ALTERNATIVES;
 use crate::config::table::SETTINGS;
 use crate::config::{Config, ConfigError};
 use crate::operator::status::CliError;
 use crate::operator::status::repair::RepairScope;
-use crate::operator::{backup, dev, import, manual, status};
+use crate::operator::{dev, import, manual, status};
 
 /// Maximum number of nodes for `gyre dev`.
 const DEV_NODES_MAX: u16 = 64;
@@ -59,20 +64,11 @@ fn run_subcommand(matches: &ArgMatches, serve: Serve) -> Result<(), Box<dyn Erro
         "hints" => status::hints(&client(), as_json())?,
         "hot" => status::hot::hot(&client(), as_json())?,
         "top" => status::top::top(&client(), as_json())?,
-        "import" if matches.get_flag("follow") => {
-            let state_file = matches.get_one::<PathBuf>("state").map(PathBuf::as_path);
-            import::follow(
-                &client(),
-                text("source"),
-                import::FollowOptions { may_replace: matches.get_flag("replace"), state_file },
-            )?;
-        }
-        "import" if matches.get_flag("verify") => import::verify(&client(), text("source"))?,
-        "import" => import::import(&client(), text("source"), matches.get_flag("keep"))?,
+        "import" => run_import(matches)?,
         import::SUPERVISOR_COMMAND => import::supervise()?,
         "export" => import::export(&client(), &path("file"))?,
-        "backup" => backup::take(&client(), &path("directory"))?,
-        "restore" => backup::restore(&client(), &path("directory"), matches.get_flag("allow-resurrection"))?,
+        "backup" => run_backup(matches)?,
+        "restore" => run_restore(matches)?,
         "manual" => manual::write(&command(), &path("directory"))?,
         _ => println!("gyre {}", env!("CARGO_PKG_VERSION")),
     }
@@ -276,53 +272,6 @@ fn repair_command() -> Command {
         .arg(flag("full").help("Read and compare all data, not only what was written since the last repair"))
         .args_conflicts_with_subcommands(true)
         .subcommand(query_command("status", "Show the progress and statistics of anti-entropy repair"))
-}
-
-fn import_command() -> Command {
-    let source = Arg::new("source").value_name("SOURCE").required(true).help(
-        "A server URL, redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), or the path \
-         of an RDB file, an append-only file or a Redis 7 appendonlydir directory",
-    );
-    client_command("import", "Import all keys from a Redis server or file")
-        .arg(source)
-        .arg(
-            flag("keep")
-                .conflicts_with_all(["follow", "verify"])
-                .help("Skip keys that exist, instead of replacing them; values are not merged"),
-        )
-        .arg(
-            flag("follow")
-                .help("Replicate the server until Ctrl-C, then check that both sides are identical"),
-        )
-        .arg(
-            flag("replace")
-                .requires("follow")
-                .help("Delete the cluster's existing keys, as a Redis replica does"),
-        )
-        .arg(
-            option("state", "FILE")
-                .requires("follow")
-                .value_parser(value_parser!(PathBuf))
-                .help("Save the replication offsets, so that a restart needs no new snapshot"),
-        )
-        .arg(flag("verify").help("Only compare the server with the cluster, and list the differences"))
-}
-
-fn export_command() -> Command {
-    let file = Arg::new("file").value_name("FILE").required(true).value_parser(value_parser!(PathBuf));
-    client_command("export", "Export all keys to an RDB file that redis-server can load")
-        .arg(file.help("Output file, such as dump.rdb; an existing file is replaced"))
-}
-
-fn backup_command() -> Command {
-    client_command("backup", "Take an online backup of the cluster")
-        .arg(directory_argument("Backup directory on this machine; files that the previous backup already has are not downloaded again"))
-}
-
-fn restore_command() -> Command {
-    client_command("restore", "Restore a backup into a cluster whose nodes are all up; writes and deletions made after the backup are kept")
-        .arg(directory_argument("One backup, or a directory of backups (the newest one is restored)"))
-        .arg(flag("allow-resurrection").help("Proceed even if the backup is so old that deleted keys may reappear"))
 }
 
 /// The argument `--name`, which takes no value.

@@ -53,9 +53,9 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Show or cancel a ring transition, remove or reconfigure a node, change the replication factor, or force the removal of a lost majority (RECOVER, which can lose data)"),
     Group::Gyre.command("gyre|backup", -2, Handler::Server(ServerCommand::GyreBackup))
         .flags("admin noscript no_multi")
-        .arguments("[piece:(file:string offset:integer)]").since("1.0.0")
+        .arguments("[action:<FLUSH|PAUSE|TRANSACTIONS|RESUME|DONE unix-time-seconds:integer|piece:(file:string offset:integer)>]").since("1.0.0")
         .complexity("O(F) for F files in the checkpoint")
-        .summary("Create a checkpoint (a snapshot on disk) of this node's data, or read part of a checkpoint file; the checkpoint is kept until the connection closes"),
+        .summary("Create a checkpoint (a snapshot on disk) of this node's data, read part of a checkpoint file, or perform another step of gyre backup; the checkpoint is kept until the connection closes"),
     Group::Gyre.command("gyre|restore", 5, Handler::Server(ServerCommand::GyreRestore))
         .flags("write admin noscript no_multi").key_specs(&[keys(2, 0, 1, "RW update")])
         .arguments("key database:integer rows:string").since("1.0.0").complexity("O(M) for M rows")

@@ -34,6 +34,7 @@ use crate::client::access::users_not_loaded_reason;
 use crate::client::acl::log::AclViolation;
 use crate::client::acl::{CommandOrigin, DEFAULT_USER_NAME, UserId, authorize};
 use crate::client::health::{self, Health};
+use crate::client::shared::backups::PAUSE_POLL_INTERVAL;
 use crate::client::state::Connections;
 use crate::config::protected_mode_denies;
 use crate::net::NetStream;
@@ -133,6 +134,11 @@ impl HttpSession {
             Some(key) if key.starts_with('/') => {
                 const KEY_METHODS: [Method; 4] = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
                 require_method(request.method(), &KEY_METHODS, "GET, HEAD, PUT, DELETE")?;
+                while !request.method().is_safe()
+                    && self.connections.shared.backups.are_writes_paused(self.worker.now().mono)
+                {
+                    tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
+                }
                 keys::handle_key(&self.authenticate(&request)?, request).await
             }
             _ => {

@@ -4,17 +4,19 @@
 //! Writes and deletes that were made after the backup therefore win over the restored rows. For deletes, this
 //! holds only while the cluster still has their tombstones.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, Row};
-use redis::{Connection, RedisError, Value};
+use redis::Value;
 
-use super::contents::now;
-use super::{Backup, BackupError, MANIFEST_FILE, down_owners, number_field};
+use super::contents::{Backup, now};
+use super::location::Location;
+use super::rollback::{Selection, roll_back};
+use super::{BackupError, down_owners};
 use crate::client::acl::users::is_users_key;
-use crate::operator::import::server::databases;
-use crate::operator::import::sink::{self, Sink};
+use crate::client::databases::is_client_db;
+use crate::operator::import::server::database_sizes;
+use crate::operator::import::sink::Sink;
 use crate::operator::status::{NodeClient, field, key_count_text};
 
 /// A collection is sent in chunks of about this many bytes, to keep the workers' event-loop iterations short.
@@ -24,27 +26,56 @@ const ROW_OVERHEAD_BYTES: usize = 40;
 /// Interval at which [`check_age`] is repeated, because the backup may become too old during the restore.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Restores a backup into the cluster of the node `target`. `dir` is either one backup, or a directory of
-/// backups, of which the newest is restored. With `allow_resurrection`, proceeds even if the backup is so old
-/// that deleted keys may reappear.
-pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Result<(), BackupError> {
-    let started = Instant::now();
-    let backup =
-        if dir.join(MANIFEST_FILE).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
-    let backup = backup.ok_or_else(|| BackupError::NoBackup { dir: dir.to_path_buf() })?;
+/// How a restore treats the changes since the backup.
+#[derive(Clone, Copy)]
+pub enum RestoreMode {
+    /// They are kept. With `allow_resurrection`, the backup may be so old that deleted keys reappear.
+    Merge { allow_resurrection: bool },
+    /// They are undone.
+    Rollback,
+}
+
+/// Restores the selected keys of a backup into the cluster of the node `target`. Verifies the whole backup before it
+/// changes anything, and fails if nothing has changed.
+pub fn restore(
+    target: &NodeClient,
+    location: Location<'_>,
+    selection: Selection<'_>,
+    mode: RestoreMode,
+) -> Result<(), BackupError> {
+    // Report a wrong address or password before a long download.
+    target.connect()?;
+    let backup = location.fetch()?;
+    backup.verify()?;
+    match mode {
+        RestoreMode::Merge { allow_resurrection } => merge(target, &backup, selection, allow_resurrection),
+        RestoreMode::Rollback => roll_back(target, &backup, selection),
+    }
+}
+
+fn merge(
+    target: &NodeClient,
+    backup: &Backup,
+    selection: Selection<'_>,
+    allow_resurrection: bool,
+) -> Result<(), BackupError> {
+    let (started, mut key_count) = (Instant::now(), 0);
     let status = target.query_json(&["GYRE", "STATUS"])?;
     let down_addresses: Vec<String> = down_owners(&status).map(|node| field(node, "address")).collect();
     if !down_addresses.is_empty() {
         return Err(BackupError::NodesDown { down_owners: down_addresses.join(", ") });
     }
-    let is_other_cluster = status.get("cluster-id") != backup.manifest.get("cluster-id");
-    let is_new_cluster = is_other_cluster
-        && is_cluster_empty(&mut sink::connect(target)?).map_err(|error| target.error(&error))?;
+    let is_other_cluster = field(&status, "cluster-id") != backup.manifest.cluster_id;
+    let is_new_cluster = is_other_cluster && database_sizes(target)?.values().all(|size| *size == 0);
     let (mut sink, mut restore_users_command, mut next_age_check_at) =
         (Sink::open(target, false)?, None, started);
-    let key_count = backup.for_each_key(|db, key, record| {
+    backup.for_each_key(|db, key, record| {
+        if !selection.contains(db, key) {
+            return Ok(());
+        }
+        key_count += u64::from(is_client_db(db));
         if !allow_resurrection && !is_new_cluster && Instant::now() >= next_age_check_at {
-            check_age(target, &backup)?;
+            check_age(target, backup)?;
             next_age_check_at = Instant::now() + AGE_CHECK_INTERVAL;
         }
         if is_users_key(db, key) {
@@ -64,10 +95,13 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
         summary.add(sink.drain()?);
     }
     summary.check_no_failures()?;
+    if summary.keys_written == 0 {
+        return Err(BackupError::NothingMerged);
+    }
     println!(
         "Merged {} from {} into the cluster in {:.1} s. Newer writes and deletions took precedence.",
         key_count_text(key_count),
-        backup.dir.display(),
+        backup.manifest.name(),
         started.elapsed().as_secs_f64()
     );
     if is_other_cluster && !is_new_cluster {
@@ -76,21 +110,12 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
              restore has added."
         );
     }
-    // The cluster skips a restored key only if the key's database was flushed after the backup.
     if summary.keys_skipped > 0 {
         println!(
-            "Some or all keys were not restored, because they were flushed after the backup. Restore into a new cluster to recover them."
+            "The cluster already had some keys, or has changed or flushed them since the backup. To undo that, use --rollback."
         );
     }
     Ok(())
-}
-
-fn is_cluster_empty(connection: &mut Connection) -> Result<bool, RedisError> {
-    let mut pipeline = redis::pipe();
-    for db in databases(connection)?.0 {
-        pipeline.cmd("SELECT").arg(db).ignore().cmd("DBSIZE");
-    }
-    Ok(pipeline.query::<Vec<u64>>(connection)?.iter().all(|key_count| *key_count == 0))
 }
 
 /// Checks that the backup is recent enough that it cannot bring back a deleted key: each tombstone must be in
@@ -98,7 +123,7 @@ fn is_cluster_empty(connection: &mut Connection) -> Result<bool, RedisError> {
 /// its manifest. `GYRE TOMBSTONE-CUTOFF` returns the time up to which a node may have purged tombstones. On
 /// every node, that cutoff must be earlier than `deletions-until-ms`.
 fn check_age(target: &NodeClient, backup: &Backup) -> Result<(), BackupError> {
-    let deletes_until_ms = number_field(&backup.manifest, "deletions-until-ms")?;
+    let deletes_until_ms = backup.manifest.deletions_until_ms;
     for node in target.live_nodes()? {
         if !matches!(node.query(&["GYRE", "TOMBSTONE-CUTOFF"])?, Value::Int(cutoff_ms) if cutoff_ms.unsigned_abs() < deletes_until_ms)
         {

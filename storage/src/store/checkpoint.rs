@@ -5,8 +5,9 @@ use std::path::Path;
 
 use super::Store;
 use crate::error::StorageError;
-use crate::key::{KeyRef, Slot};
-use crate::scan::{self, Detail, PREFIX_END, ScanPage, ScanSpec};
+use crate::key::KeyRef;
+use crate::scan::{self, Detail, ScanPage, ScanSpec};
+use crate::slots::SlotSet;
 use crate::version::Version;
 
 /// [`Checkpoint::page`] ends a page once it has `PAGE_KEYS_MAX` keys or `PAGE_BYTES_MAX` bytes.
@@ -14,6 +15,11 @@ const PAGE_KEYS_MAX: usize = 1_024;
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
 impl Store {
+    /// The slots that may have lost rows.
+    pub fn incomplete_slots(&self) -> SlotSet {
+        self.incomplete_slots.all()
+    }
+
     /// Creates a copy of the store, with all earlier commits, in the new directory `dir`. The copy's SST
     /// files are hard links to the originals. Blocks until the memtables have been flushed.
     pub fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
@@ -42,21 +48,17 @@ impl Checkpoint {
         Store::from_engine(std::sync::Arc::new(engine), flush_versions, &options).map(Checkpoint)
     }
 
-    /// Whether `slot` was complete when the checkpoint was created: none of its rows was known to be lost.
-    pub fn is_complete(&self, slot: Slot) -> bool {
-        !self.0.incomplete_slots.all().contains(slot)
-    }
-
     /// The version up to which `FLUSHDB` or `FLUSHALL` has deleted the rows of database `db`.
     pub fn flush_version(&self, db: u8) -> Version {
         self.0.flush_version(db)
     }
 
     /// A page of the keys of all databases, with their records as reads would return them. The page begins at
-    /// the position prefix `from` (the top 32 bits of a ring position). Unlike a read, this does not fail for
+    /// the position prefix `from` (the top 32 bits of a ring position), and ends before `end`.
+    /// Unlike a read, this does not fail for
     /// an incomplete slot, but returns the rows that the slot still has.
-    pub fn page(&self, from: u64) -> Result<ScanPage, StorageError> {
-        let spec = ScanSpec { db: None, from, end: PREFIX_END, detail: Detail::Values };
+    pub fn page(&self, from: u64, end: u64) -> Result<ScanPage, StorageError> {
+        let spec = ScanSpec { db: None, from, end, detail: Detail::Values };
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let next = scan::for_each_key(self.0.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
             if let Some((db, key, record)) = scanned_key.entry {

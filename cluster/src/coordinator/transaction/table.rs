@@ -192,6 +192,13 @@ impl TransactionTable {
         state.entries.len() + state.votes.len()
     }
 
+    /// The number of transactions that this node has taken part in; `None` while it holds an intent. If two calls return
+    /// the same number, no transaction was partly applied on this node in between.
+    pub fn quiescent_count(&self) -> Option<u64> {
+        let state = self.lock();
+        state.entries.values().all(|entry| entry.intent.is_none()).then_some(state.inserted_count)
+    }
+
     /// Whether the table holds the intent of a transaction that began before the ring epoch `epoch`.
     pub(crate) fn has_intent_before(&self, epoch: u64) -> bool {
         self.lock().entries.values().any(|entry| entry.intent.is_some() && entry.members.epoch < epoch)

@@ -10,15 +10,20 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use gyre_cluster::coordinator::ReadMode;
+use gyre_cluster::level::Consistency;
+use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
-use gyre_commands::args::{number, parse_i64};
+use gyre_commands::args::{is_keyword, number, parse_i64};
+use gyre_commands::environment::read_pages;
 use gyre_commands::error::text_error;
 use gyre_commands::{CommandError, CommandResult, table};
 use gyre_protocol::{OwnedArgs, Reply};
-use gyre_storage::{KeyRef, Record, SLOTS, Store};
+use gyre_storage::{Body, Cell, KeyRef, Record, SLOTS, Store};
 use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::client::context::outcome_error;
@@ -34,7 +39,12 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `GYRE BACKUP` creates a checkpoint and lists its files. `GYRE BACKUP file offset` returns a chunk of one
-/// file.
+/// file. The other forms are the steps around the checkpoint (`docs/decisions/backups.md`):
+///
+/// - `FLUSH` flushes the memtables, so that the checkpoint takes less time.
+/// - `PAUSE` delays new writes, and returns whether it did. `RESUME` returns whether the pause has lasted.
+/// - `TRANSACTIONS` returns the number of transactions so far, or null while one is unfinished.
+/// - `DONE seconds` records the time of a complete backup.
 pub async fn backup(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     if let Some(user) = cx.restricted_user()
         && !table::resolve(args.args())
@@ -46,7 +56,27 @@ pub async fn backup(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         cx.connection().ok_or(CommandError::text("ERR a backup requires a client connection"))?;
     let client_id = connection.session.borrow().settings.id;
     let dir = cx.node().config.load().dir.join(CHECKPOINTS_DIR).join(client_id.to_string());
+    let (backups, store, now) = (&cx.shared().backups, Arc::clone(&cx.node().store), cx.worker().now());
+    let is_step = |name| is_keyword(args.get(2), name);
     match args.len() {
+        3 if is_step("FLUSH") => {
+            run_blocking(move || store.flush_memtables().map(|()| Reply::Ok).map_err(io::Error::other)).await
+        }
+        3 if is_step("PAUSE") => Ok(Reply::flag(backups.pause(client_id, now.mono))),
+        3 if is_step("RESUME") => Ok(Reply::flag(backups.resume(client_id, now.mono))),
+        3 if is_step("TRANSACTIONS") => {
+            Ok(cx.node().transactions.quiescent_count().map_or(Reply::Null, number))
+        }
+        4 if is_step("DONE") => {
+            let (seconds, shared) = (
+                parse_i64(args.get(3))?.unsigned_abs().min(now.wall.0 / 1_000),
+                Arc::clone(&cx.connections().shared),
+            );
+            run_blocking(move || {
+                shared.backups.record(&store, seconds).map(|()| Reply::Ok).map_err(io::Error::other)
+            })
+            .await
+        }
         2 => create_backup_checkpoint(cx, dir).await,
         4 => {
             let name = str::from_utf8(args.get(2)).ok().filter(|name| is_plain_file_name(name));
@@ -70,10 +100,16 @@ async fn create_backup_checkpoint(cx: &CommandContext, dir: PathBuf) -> CommandR
         ));
     }
     let (store, checkpoint_dir, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
+    let incomplete_slots = Vec::from_iter(store.incomplete_slots().iter().map(|slot| number(slot.into())));
     let files = run_blocking(move || create_and_list_checkpoint(&store, &checkpoint_dir)).await?;
     spawn_local(remove_when_disconnected(cx.clone(), dir));
     let id = Reply::text(cx.node().id.to_string());
-    Ok(Reply::map([("id", id), ("taken-at-ms", number(now.0)), ("files", files)]))
+    Ok(Reply::map([
+        ("id", id),
+        ("taken-at-ms", number(now.0)),
+        ("incomplete-slots", Reply::Array(incomplete_slots)),
+        ("files", files),
+    ]))
 }
 
 fn create_and_list_checkpoint(store: &Store, checkpoint_dir: &Path) -> io::Result<Reply> {
@@ -110,9 +146,11 @@ async fn run_blocking(work: impl FnOnce() -> io::Result<Reply> + Send + 'static)
 }
 
 async fn remove_when_disconnected(cx: CommandContext, dir: PathBuf) {
+    cx.shared().backups.checkpoint_count.fetch_add(1, Ordering::Relaxed);
     while cx.connection().is_some() {
         tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
     }
+    cx.shared().backups.checkpoint_count.fetch_sub(1, Ordering::Relaxed);
     spawn_blocking(move || remove_dir_or_warn(&dir));
 }
 
@@ -145,8 +183,8 @@ pub fn tombstone_cutoff(node: &Node) -> Reply {
 }
 
 /// `GYRE RESTORE key database rows`, where `rows` is an [encoded](Record::encoded) record from a backup.
-/// Writes the rows with their original versions. Returns null and writes nothing if the database was flushed
-/// after the rows were originally written.
+/// Writes the rows with their original versions. Returns null if that adds no data, because a replica
+/// already had the same or newer rows, or because the database has been flushed since.
 pub async fn restore(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     // Only a user with all permissions may restore. Any other user could gain permissions by overwriting the
     // key that stores the ACL users.
@@ -169,6 +207,7 @@ pub async fn restore(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
             "ERR the key's timestamp is in the future according to this node's clock",
         ));
     }
+    let is_redundant = is_redundant(cx, key, &rows).await;
     cx.worker().wait_for_send_capacity(rows.bytes()).await;
     match cx
         .await_write(cx.worker().execute(|core, shell, now, tag| core.restore(shell, now, tag, key, rows)))
@@ -176,8 +215,28 @@ pub async fn restore(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     {
         Outcome::Written(_) => {
             cx.invalidate_key(key, UNKNOWN_VERSION).await;
-            Ok(Reply::Ok)
+            Ok(if is_redundant { Reply::Null } else { Reply::Ok })
         }
         other => Err(outcome_error(other)),
     }
+}
+
+/// Whether a replica of `key` is known to have the values in `rows`, or newer ones.
+async fn is_redundant(cx: &CommandContext, key: KeyRef<'_>, rows: &Record) -> bool {
+    let ids = || {
+        Some(
+            rows.rows(key)
+                .filter_map(|row| if let Cell::Element { id } = row.cell { Some(id) } else { None })
+                .collect(),
+        )
+    };
+    let cx = cx.with_levels(Levels { read: Consistency::One, ..cx.levels() });
+    let (Ok(stored), rows) = (cx.read_elements(key.db, key.key, ReadMode::Record, ids).await, rows.clone())
+    else {
+        return false;
+    };
+    let covers = move |_: &[&[u8]]| {
+        Ok(rows.rows(KeyRef::new(0, b"")).all(|row| row.body == Body::Tombstone || stored.covers(&row)))
+    };
+    read_pages(&cx, &[], covers).await.unwrap_or(false)
 }

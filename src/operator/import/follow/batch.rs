@@ -40,11 +40,11 @@ impl Write {
             Vec::from_iter(written_keys(db, args.args()).into_iter().map(|(db, name)| (db, name.to_vec())));
         let is_blind = matches!(spec.name, "del" | "unlink" | "mset")
             || spec.name == "set" && (args.len() == 3 || args.len() == 5 && is_keyword(args.get(3), "PXAT"));
-        let named_keys = spec.keys(args.args()).map(|(index, _)| (db, args.get(index).to_vec()));
+        let named_keys = || spec.keys(args.args()).map(|(index, _)| (db, args.get(index).to_vec()));
         let read_keys = if is_blind {
             Vec::new()
         } else {
-            named_keys.chain(written_keys.iter().filter(|key| key.0 != db).cloned()).collect()
+            named_keys().chain(written_keys.iter().filter(|key| key.0 != db).cloned()).collect()
         };
         let expiry_ms = spec
             .expiry_argument(args.args())
