@@ -17,7 +17,7 @@ const PAGE_BYTES_MAX: usize = 4 << 20;
 impl Store {
     /// The slots that may have lost rows.
     pub fn incomplete_slots(&self) -> SlotSet {
-        self.incomplete_slots.all()
+        SlotSet::clone(&self.incomplete_slots.all())
     }
 
     /// Creates a copy of the store, with all earlier commits, in the new directory `dir`. The copy's SST

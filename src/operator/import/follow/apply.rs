@@ -199,8 +199,8 @@ impl Applier {
             }
             _ => {
                 let mut write = match table::resolve(args.args()) {
-                    Ok(spec) => Write::new(db, offset, spec, args),
-                    Err(_) => Write::unknown(db, offset, self.key_names(&args)?),
+                    Ok(spec) => Write::new(db, spec, args),
+                    Err(_) => Write::unknown(db, self.key_names(&args)?),
                 };
                 write.restrict(|key| self.shard.includes_db(key.0));
                 self.progress.lock().write_count +=

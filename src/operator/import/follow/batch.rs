@@ -20,8 +20,6 @@ pub(super) type Key = (u64, Vec<u8>);
 pub(super) struct Write {
     pub(super) db: u64,
     pub(super) args: OwnedArgs,
-    /// The offset of the command's end.
-    pub(super) offset: u64,
     /// The keys on whose state the effect depends.
     read_keys: Vec<Key>,
     pub(super) written_keys: Vec<Key>,
@@ -35,7 +33,7 @@ const ABSOLUTE_EXPIRY_MS_MIN: u64 = 1_000_000_000_000;
 
 impl Write {
     /// A command that Gyre knows as `spec`.
-    pub(super) fn new(db: u64, offset: u64, spec: &CommandSpec, args: OwnedArgs) -> Write {
+    pub(super) fn new(db: u64, spec: &CommandSpec, args: OwnedArgs) -> Write {
         let written_keys =
             Vec::from_iter(written_keys(db, args.args()).into_iter().map(|(db, name)| (db, name.to_vec())));
         let is_blind = matches!(spec.name, "del" | "unlink" | "mset")
@@ -55,16 +53,15 @@ impl Write {
             && spec.name != "sort"
             && !spec.flags.contains(Flags::BLOCKING)
             && expiry_ms.is_none_or(|at_ms| at_ms >= ABSOLUTE_EXPIRY_MS_MIN);
-        Write { db, args, offset, read_keys, written_keys, expiry_ms, is_replayable }
+        Write { db, args, read_keys, written_keys, expiry_ms, is_replayable }
     }
 
     /// A command that Gyre does not know, and that names the keys `names`.
-    pub(super) fn unknown(db: u64, offset: u64, names: Vec<Vec<u8>>) -> Write {
+    pub(super) fn unknown(db: u64, names: Vec<Vec<u8>>) -> Write {
         let written_keys = names.into_iter().map(|name| (db, name)).collect();
         Write {
             db,
             args: OwnedArgs::default(),
-            offset,
             read_keys: Vec::new(),
             written_keys,
             expiry_ms: None,
@@ -129,7 +126,7 @@ mod tests {
     fn dirty(lines: &str, failed_index: Option<usize>) -> String {
         let writes = Vec::from_iter(lines.split("; ").map(|line| {
             let args: OwnedArgs = line.split(' ').collect();
-            let mut write = Write::new(0, 0, table::find_by_args(args.args()).unwrap(), args);
+            let mut write = Write::new(0, table::find_by_args(args.args()).unwrap(), args);
             write.restrict(|key| key.1 != b"ahead");
             write
         }));
