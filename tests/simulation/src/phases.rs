@@ -47,6 +47,8 @@ const PURGE_GRACE_PERIODS_MAX: Micros = 3;
 /// How long the simulation waits for the operations in flight to end and for the messages in flight to
 /// arrive. No operation takes longer than this.
 const DRAIN_TIME: Micros = 10 * SECOND;
+/// A duplicate that arrives after its transaction has ended stages a chunk, which expires after three request timeouts.
+const STAGED_CHUNK_LIFETIME: Micros = 3 * crate::control::REQUEST_TIMEOUT.as_secs() * SECOND;
 
 /// The client-visible content of a record.
 #[derive(Debug, PartialEq)]
@@ -100,6 +102,10 @@ impl World {
             self.env.network.conditions.duplicates_per_mille = 0;
         }
         self.run_until(self.env.queue.now() + DRAIN_TIME)?;
+        let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        if processes.any(|process| process.store.has_staged_chunks() == Ok(true)) {
+            self.run_until(self.env.queue.now() + STAGED_CHUNK_LIFETIME)?;
+        }
         self.wait_for_background_operations()?;
         self.env.network.conditions.duplicates_per_mille = duplicates_per_mille;
         Ok(())
