@@ -23,7 +23,9 @@ if [ ! -x "$cache/python/bin/kubernetes-validate" ]; then
   python3 -m venv "$cache/python"
   "$cache/python/bin/pip" install -q kubernetes-validate==1.37.0
 fi
-"$cache/python/bin/kubernetes-validate" --strict "$script_dir/kubernetes.yaml"
+helm=$("$script_dir/../scripts/newer-references.sh" kubernetes-helm=4.2.0:helm)
+"${helm:-helm}" template gyre "$script_dir/helm/gyre" >"$work_dir/kubernetes.yaml"
+"$cache/python/bin/kubernetes-validate" --strict "$work_dir/kubernetes.yaml"
 
 cp -a "$cache/$release" "$work_dir/root"
 check_dir=$work_dir/root/check
