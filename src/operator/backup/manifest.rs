@@ -84,12 +84,21 @@ impl NodeFiles {
 
 impl Manifest {
     pub(super) fn decode(bytes: &[u8], name: &str) -> Result<Manifest, BackupError> {
-        serde_json::from_slice(bytes)
-            .map_err(|error| BackupError::Corrupt { name: name.into(), reason: error.to_string() })
+        let corrupt = |reason| BackupError::Corrupt { name: name.into(), reason };
+        let (checksum, fields) = bytes.split_at(bytes.iter().position(|byte| *byte == b',').unwrap_or(0));
+        if ![checksum_field(blake3::hash(fields)), checksum_field("none")]
+            .iter()
+            .any(|valid| valid.as_bytes() == checksum)
+        {
+            return Err(corrupt("the checksum does not match. If this is a backup of Gyre 1.0, use gyre export and gyre import instead".into()));
+        }
+        serde_json::from_slice(bytes).map_err(|error| corrupt(error.to_string()))
     }
 
+    /// A JSON object whose first field is the checksum of the remaining text. An operator who edits it writes `none` there.
     pub(super) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("all map keys are strings")
+        let fields = serde_json::to_string(self).expect("all map keys are strings").replacen('{', ",", 1);
+        (checksum_field(blake3::hash(fields.as_bytes())) + &fields).into_bytes()
     }
 
     /// The name of the backup.
@@ -125,6 +134,10 @@ impl Manifest {
         }
         Ok(())
     }
+}
+
+fn checksum_field(checksum: impl std::fmt::Display) -> String {
+    format!(r#"{{"checksum":"{checksum}""#)
 }
 
 impl FileEntry {
