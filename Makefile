@@ -136,6 +136,11 @@ compat: build ## compare Gyre's replies with those of redis-server, and test exi
 		python3 compat/key_events.py --binary $(GYRE) --redis $$server && \
 		python3 compat/key_events.py --binary $(GYRE) --redis $$server --nodes 5 --rounds 60 || exit 1; done
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')
+	python3 compat/migration.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh redis-server=8.8.0 valkey-server=9.1.0)
+	for weed in $$(scripts/newer-references.sh seaweedfs=4.18:weed); do \
+		python3 compat/object_storage.py --binary $(GYRE) --weed $$weed; done
+	for helm in $$(scripts/newer-references.sh kubernetes-helm=4.2.0:helm); do \
+		python3 compat/helm.py --binary $(GYRE) --helm $$helm; done
 	python3 compat/suite.py --binary $(GYRE) --quick
 	python3 compat/run.py --binary $(GYRE) --entries 1 --quick --client redis-cli --client redis-py --client ioredis
 	python3 compat/client_cache.py --binary $(GYRE)

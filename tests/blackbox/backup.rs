@@ -124,13 +124,9 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
 
     let new_cluster = Cluster::start(2);
     let mut client = new_cluster.client(1);
-    // Restore twice. The second time, the cluster already has keys, so `gyre restore` prints a note that it
-    // "deletes nothing".
-    for had_keys in [false, true] {
-        assert_eq!(
-            run_gyre(&new_cluster, "restore", dir.path()).unwrap().contains("deletes nothing"),
-            had_keys
-        );
+    for is_repeated in [false, true] {
+        let result = run_gyre(&new_cluster, "restore", dir.path());
+        assert_eq!(result.is_err_and(|error| error.contains("nothing was restored")), is_repeated);
         let first_difference = read_sample_data(&mut client)
             .iter()
             .zip(&expected)
@@ -157,7 +153,7 @@ fn a_restore_does_not_undo_later_deletions_or_updates() {
          ZREM zset a; INCR counter; PERSIST expires; ACL DELUSER app; SELECT 3; FLUSHDB; SELECT 0",
     );
     let expected = read_sample_data(&mut client);
-    assert!(run_gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed after the backup"));
+    assert_rejected(run_gyre(&cluster, "restore", dir.path()), "nothing was restored");
     assert_eq!(
         read_sample_data(&mut client)
             .iter()
@@ -174,16 +170,21 @@ fn restoring_a_backup_older_than_the_tombstone_grace_period_requires_an_empty_cl
     run(&mut old_cluster.client(0), "SET key 1");
     back_up(&old_cluster, dir.path());
     run(&mut old_cluster.client(0), "DEL key; CONFIG SET tombstone-grace 10");
-    let error = eventually("the backup is rejected as too old", || {
-        run_gyre(&old_cluster, "restore", dir.path()).err().ok_or(())
+    eventually("the backup is rejected as too old", || {
+        run_gyre(&old_cluster, "restore", dir.path())
+            .err()
+            .filter(|error| error.contains("too old"))
+            .ok_or(())
     });
-    assert!(error.contains("too old"), "{error}");
     assert_eq!(old_cluster.client(0).run("EXISTS key"), Reply::Integer(0));
     let new_cluster = Cluster::start_with(1, &["--tombstone-grace", "10"]);
     run_gyre(&new_cluster, "restore", dir.path()).unwrap();
     assert_eq!(new_cluster.client(0).run("GET key"), Reply::bulk("1"));
     assert_rejected(run_gyre(&new_cluster, "restore", dir.path()), "too old");
-    run_gyre(&new_cluster, "restore --allow-resurrection", dir.path()).unwrap();
+    assert_rejected(
+        run_gyre(&new_cluster, "restore --allow-resurrection", dir.path()),
+        "nothing was restored",
+    );
 }
 
 #[test]
@@ -267,8 +268,11 @@ fn corruption_that_resembles_a_truncated_rocksdb_manifest_is_detected() {
 }
 
 #[test]
-fn a_url_is_rejected_as_a_backup_directory() {
-    assert_rejected(run_gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not a URL");
+fn a_url_other_than_s3_is_rejected() {
+    assert_rejected(
+        run_gyre(&Cluster::start(1), "backup", Path::new("ftp://host")),
+        "must be a directory or s3://",
+    );
 }
 
 /// `GYRE BACKUP` without arguments creates a *checkpoint*, a snapshot of the store's files. With a file name
@@ -306,4 +310,62 @@ fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
     cluster.nodes[0].restart();
     cluster.wait_until_ready();
     assert!(!checkpoints.exists());
+}
+
+#[test]
+fn a_rollback_undoes_mistakes_in_a_pattern_a_database_or_everywhere() {
+    let (cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    let mut client = cluster.client(1);
+    write_sample_data(&mut client);
+    let expected = read_sample_data(&mut client);
+    assert_eq!(client.info("persistence", "rdb_last_save_time"), "0");
+    back_up(&cluster, dir.path());
+    assert_ne!(client.info("persistence", "rdb_last_save_time"), "0");
+    assert_rejected(run_gyre(&cluster, "restore --rollback", dir.path()), "nothing was changed");
+
+    run(&mut client, "FLUSHALL; MSET key:1 wrong key:new 1 other 1 hash 1; INCR counter");
+    assert_rejected(run_gyre(&cluster, "restore", dir.path()), "use --rollback");
+    run_gyre(&cluster, "restore --rollback --match key:*", dir.path()).unwrap();
+    assert_eq!(run(&mut client, "GET key:1; GET other"), ["1", "1"].map(Reply::bulk));
+    run_gyre(&cluster, "restore --rollback --db 3", dir.path()).unwrap();
+    assert_eq!(run(&mut client, "SELECT 3; GET elsewhere; SELECT 0")[1], Reply::bulk("3"));
+    assert_eq!(client.run("EXISTS key:new list"), Reply::Integer(0));
+    run_gyre(&cluster, "restore --rollback", dir.path()).unwrap();
+    assert_eq!(
+        read_sample_data(&mut client).iter().zip(&expected).position(|(actual, expected)| actual != expected),
+        None
+    );
+}
+
+/// Each key has one replica, so no other node's checkpoint can make up for a missing part of a transaction.
+#[test]
+fn no_transaction_is_in_a_backup_in_part() {
+    const WRITERS: usize = 4;
+    let (cluster, dir) =
+        (Cluster::start_with(4, &["--replication-factor", "1"]), tempfile::tempdir().unwrap());
+    let is_done = &AtomicBool::new(false);
+    let backups = thread::scope(|scope| {
+        for (writer, mut client) in cluster.clients().into_iter().enumerate() {
+            let transaction =
+                format!("MULTI; {}; EXEC", join_numbered(12, |n| format!("INCR {writer}:{n}"), ";"));
+            run(&mut client, &transaction);
+            scope.spawn(move || {
+                for _ in (0..100_000).take_while(|_| !is_done.load(Ordering::SeqCst)) {
+                    run(&mut client, &transaction);
+                }
+            });
+        }
+        let backups = Vec::from_iter((0..4).map(|_| run_gyre(&cluster, "backup", dir.path())));
+        is_done.store(true, Ordering::SeqCst);
+        backups
+    });
+    for output in backups {
+        let restored = Cluster::start(1);
+        run_gyre(&restored, "restore", output.unwrap().split_once(": ").unwrap().0.as_ref()).unwrap();
+        for writer in 0..WRITERS {
+            let counts =
+                run(&mut restored.client(0), &join_numbered(12, |n| format!("GET {writer}:{n}"), ";"));
+            assert_eq!(counts, vec![Reply::bulk(&counts[0].clone().text()); 12]);
+        }
+    }
 }

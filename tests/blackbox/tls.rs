@@ -47,6 +47,21 @@ impl TlsNode {
 }
 
 #[test]
+fn the_metrics_show_when_the_current_certificate_expires() {
+    let http_port = ports::find_free();
+    let server = TlsNode::start(&["--http-port", &http_port.to_string()]);
+    server.authority.issue_until("node", 2090);
+    server.node.send_sighup();
+    eventually("the metric has the new expiry time", || {
+        let metrics = crate::operator::http_get(http_port, "/metrics").unwrap().1;
+        let is_expected = |line: &str| {
+            line.starts_with("gyre_tls_certificate_expiry_timestamp_seconds") && line.ends_with(" 3786912000")
+        };
+        if metrics.lines().any(is_expected) { Ok(()) } else { Err(metrics) }
+    });
+}
+
+#[test]
 fn tls_auth_clients_determines_whether_clients_need_a_certificate() {
     let server = TlsNode::start(&["--tls-auth-clients", "yes"]);
     let other_authority =
