@@ -96,7 +96,11 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
     write_sample_data(&mut client);
     let script_sha = client.call(&[b"SCRIPT", b"LOAD", b"return 7"]).text();
     let first_backup = back_up(&old_cluster, dir.path());
-    run(&mut client, "DEL key:1; SET key:2 new; HDEL hash field:7; INCR counter; INCR busy");
+    // `DBSIZE` counts each key on one replica, which must have the key by then.
+    run(
+        &mut client,
+        "CONSISTENCY ALL; DEL key:1; SET key:2 new; HDEL hash field:7; INCR counter; INCR busy; CONSISTENCY QUORUM",
+    );
     run(&mut client, "ACL SETUSER app on >secret ~* +@all");
     let expected = read_sample_data(&mut client);
     let (last_count, is_backup_done) = (AtomicI64::new(0), AtomicBool::new(false));
@@ -126,7 +130,11 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
     let mut client = new_cluster.client(1);
     for is_repeated in [false, true] {
         let result = run_gyre(&new_cluster, "restore", dir.path());
-        assert_eq!(result.is_err_and(|error| error.contains("nothing was restored")), is_repeated);
+        if is_repeated {
+            assert_rejected(result, "nothing was restored");
+        } else {
+            result.unwrap();
+        }
         let first_difference = read_sample_data(&mut client)
             .iter()
             .zip(&expected)
