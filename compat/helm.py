@@ -68,7 +68,7 @@ def main():
     assert "ServiceMonitor" in other and "zone" not in other
     for zone in ("zone-a", ""):
         with tempfile.TemporaryDirectory() as directory:
-            run_pod(options.binary, render(options.helm, "replicas=1"), zone, directory)
+            run_pod(options.binary, render(options.helm, "replicas=1,settings.bootstrap-settle-ms=0"), zone, directory)
     print("ok      the Helm chart")
 
 

@@ -146,6 +146,7 @@ def replicated_state(keys):
 def follows_through_a_broken_link(target, redis, address):
     populate(redis.client, random.Random(target.seed))
     redis.client.call("ACL", "SETUSER", "app", "on", f">{redis.port}", "~app:*", "+get")
+    redis.client.call("ACL", "SETUSER", "revoked")
     with contextlib.ExitStack() as stack:
         with Load([address], target.seed):
             follower = stack.enter_context(Follower(target, address))
@@ -153,10 +154,12 @@ def follows_through_a_broken_link(target, redis, address):
             assert redis.client.call("CLIENT", "KILL", "TYPE", "replica") == 1
             follower.wait_for("resumed at offset")
             follower.replicate_for_a_while()
+        redis.client.call("ACL", "DELUSER", "revoked")
         follower.wait_for("in sync")
         assert follower.cut_over() and follower.output().count("receiving a snapshot") == 1
     target.assert_equals(redis.client)
     assert target.client.call("FCALL", "answer", 0) == 42
+    assert b"revoked" not in Resp(target.cluster.addresses[0]).call("ACL", "USERS")
     Resp(target.cluster.addresses[0]).call("AUTH", "app", redis.port)
 
 
@@ -207,6 +210,20 @@ def takes_a_new_snapshot_after_the_backlog_has_overflowed(target, redis, address
         follower.wait_for("in sync", follower.output().count("in sync") + 1)
         assert follower.cut_over()
     target.assert_equals(redis.client)
+
+
+def keeps_the_keys_if_the_source_has_lost_its_data(target, redis, address):
+    state = ["--state", f"{redis.directory}/state"]
+    redis.client.call("SET", "key", 1)
+    with Follower(target, address, *state) as follower:
+        follower.wait_for("in sync")
+        redis.process.child.send_signal(signal.SIGSTOP)
+        follower.wait_for("lag unknown", follower.output().count("lag unknown") + 1)
+    redis.process.stop(signal.SIGKILL)
+    redis.start()
+    redis.client.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    target.cli.fails("Use --replace", *target.arguments(address, "--follow", *state))
+    assert target.client.call("GET", "key") == b"1"
 
 
 def refuses_a_cutover_while_the_source_is_written(target, _, address):
@@ -302,7 +319,7 @@ CASES_FOR_EACH_SERVER = [follows_through_a_broken_link, names_values_of_an_unkno
 CASES_FOR_THE_FIRST_SERVER = [
     follows_a_cluster, survives_crashes_of_the_importer_and_of_its_node, verify_names_each_difference,
     takes_a_new_snapshot_after_the_backlog_has_overflowed, refuses_a_cutover_while_the_source_is_written,
-    bad_input_changes_nothing, imports_large_collections_from_a_compressed_file,
+    bad_input_changes_nothing, imports_large_collections_from_a_compressed_file, keeps_the_keys_if_the_source_has_lost_its_data,
 ]  # fmt: skip
 
 

@@ -74,6 +74,7 @@ def check_backups(binary, storage, prefix, key_file):
         first = storage.objects(prefix)
         assert any(large_value[5_000:5_032] in data for data in first.values()) != bool(key_file)
         client.call("DEL", "hash:10")
+        storage.request("PUT", max(first, key=lambda path: len(first[path])), b"truncated, so it must not be shared")
         cli.succeeds("backup", *location, *port)
         assert len(cli.succeeds("backup", "list", *location).splitlines()) == 2
         cli.succeeds("backup", *location, "--keep", 1, *port)

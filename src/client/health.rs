@@ -21,7 +21,7 @@ pub enum HealthState {
     /// The node has started, but has not yet compared its clock with its peers' clocks, or has not yet loaded
     /// the ACL users and the cluster-wide settings.
     Starting,
-    /// Some slots lack a majority of replicas that respond and accept writes, or this node has left.
+    /// Some slots lack a majority of replicas that respond, accept writes and have their data, or this node has left.
     Unavailable,
     /// The node's own store has failed, and rejects all writes.
     Failed,
@@ -105,7 +105,7 @@ pub fn check(node: &Node) -> Health {
             .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
         startup_wait_reason: startup_wait_reason(node),
         has_left: node.has_left(node.id),
-        coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id)),
+        coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id) && !node.has_incomplete_slots(id)),
         ..HealthInputs::default()
     };
     for member in members {
@@ -141,14 +141,18 @@ impl Readiness {
             .iter()
             .filter(|view| node.peers.is_up(view.id))
             .map(|view| view.node_state.as_ref());
+        // A cluster with full disks still serves reads, and needs its clients to delete keys.
+        let has_quorum =
+            || node.ring().coverage(|id| id == node.id || node.peers.is_up(id)).has_majority_everywhere();
         Some(if health.state == HealthState::Failed || node.has_left(node.id) {
             health.reason
         } else if node.has_incomplete_slots(node.id) {
             "this node is restoring its data from the other replicas".into()
         } else if self.has_caught_up.load(Ordering::Relaxed) {
             return None;
-        } else if !health.state.is_available()
-            || health.state == HealthState::Degraded && node.uptime() < PEER_WAIT_MAX
+        } else if !has_quorum()
+            || startup_wait_reason(node).is_some()
+            || health.state != HealthState::Ok && node.uptime() < PEER_WAIT_MAX
         {
             health.reason
         } else if !node.ring().contains(node.id) {

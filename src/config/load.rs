@@ -166,7 +166,12 @@ fn read_redis_conf(path: &Path, values: &mut ExplicitValues) -> Result<RedisConf
             ("user", _) => users += &format!("user {value}\n"),
             // Redis has one line for each class of clients.
             ("client-output-buffer-limit", Some((_, limits))) => *limits += &format!(" {value}"),
-            _ if find_option(&name).is_some() => insert(values, &name, origin, value)?,
+            // A misspelled setting, such as a password, must not be ignored.
+            _ if find_option(&name).is_some()
+                || SETTINGS.iter().any(|setting| strsim::osa_distance(setting.name, &name) == 1) =>
+            {
+                insert(values, &name, origin, value)?
+            }
             _ => _ = conf.ignored_directives.insert(name),
         }
     }

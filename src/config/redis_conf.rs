@@ -91,7 +91,9 @@ pub(super) fn read(
                 return Err(error("includes are nested too deeply"));
             }
             "include" => {
-                directives.extend(read(Path::new(&value), include_depth + 1)?);
+                for path in expand_wildcards(Path::new(&value)) {
+                    directives.extend(read(&path, include_depth + 1)?);
+                }
                 continue;
             }
             "loglevel" => ("log-level", from_redis_log_level(&value)),
@@ -106,4 +108,17 @@ pub(super) fn read(
         directives.push((setting.into(), SettingSource::file(path, &name), value.into()));
     }
     Ok(directives)
+}
+
+/// The files that match the wildcards in the last component of `path`, in alphabetical order.
+fn expand_wildcards(path: &Path) -> BTreeSet<std::path::PathBuf> {
+    let pattern = path.file_name().unwrap_or_default().as_encoded_bytes();
+    match std::fs::read_dir(path.with_file_name(".")) {
+        Ok(entries) if pattern.iter().any(|byte| b"*?[".contains(byte)) => entries
+            .flatten()
+            .filter(|entry| gyre_commands::glob::matches(pattern, entry.file_name().as_encoded_bytes()))
+            .map(|entry| entry.path())
+            .collect(),
+        _ => [path.into()].into(),
+    }
 }

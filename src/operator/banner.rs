@@ -48,7 +48,10 @@ pub fn log(node: &Node) {
 /// Warnings about the node's security configuration.
 fn security_warnings(config: &Config) -> Vec<String> {
     let mut security_warnings = Vec::new();
-    let is_exposed_without_password = !config.bind.are_loopback() && config.requirepass.is_empty();
+    let has_users = !config.aclfile.as_os_str().is_empty()
+        || config.redis_conf.as_ref().is_some_and(|conf| !conf.users.is_empty());
+    let is_exposed_without_password =
+        !has_users && !config.bind.are_loopback() && config.requirepass.is_empty();
     if is_exposed_without_password && config.protected_mode {
         security_warnings
             .push("no password is set: clients from other machines are rejected (see protected-mode)".into());

@@ -329,6 +329,11 @@ fn a_rollback_undoes_mistakes_in_a_pattern_a_database_or_everywhere() {
     assert_eq!(client.info("persistence", "rdb_last_save_time"), "0");
     back_up(&cluster, dir.path());
     assert_ne!(client.info("persistence", "rdb_last_save_time"), "0");
+    let other = Cluster::start(1);
+    run(&mut other.client(0), "SET foreign 1");
+    assert_rejected(run_gyre(&other, "restore --rollback", dir.path()), "other clusters");
+    back_up(&other, dir.path());
+    assert_rejected(run_gyre(&cluster, "restore --rollback --db 99", dir.path()), "no database 99");
     assert_rejected(run_gyre(&cluster, "restore --rollback", dir.path()), "nothing was changed");
 
     run(&mut client, "FLUSHALL; MSET key:1 wrong key:new 1 other 1 hash 1; INCR counter");

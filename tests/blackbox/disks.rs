@@ -81,3 +81,16 @@ fn nodes_that_return_with_empty_disks_retake_their_places_and_rebuild() {
         assert_has_keys(&mut cluster.client(0));
     }
 }
+
+#[test]
+fn a_replica_without_its_data_does_not_count_toward_a_healthy_quorum() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    cluster.nodes[1].lose_disk();
+    cluster.nodes[1].restart();
+    let mut client = cluster.client(0);
+    eventually_equals("the node is back", &true, || {
+        client.info("gyre", "health_reason").contains("restoring")
+    });
+    assert_eq!(client.info("gyre", "health"), "unavailable");
+}

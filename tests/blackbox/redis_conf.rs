@@ -49,7 +49,8 @@ fn a_bad_configuration_is_explained() {
         ("--maxmemory", "", "use max-data"),
         ("--requirepass-file", "\n", "the file is empty"),
         ("--config", "timeout 1\nrequirepass \"open\n", "unbalanced quotes"),
-        ("--config", "include file\n", "nested too deeply"),
+        ("--config", "requirepas secret\n", "requirepass"),
+        ("--config", "include fi*\n", "nested too deeply"),
     ] {
         fs::write(dir.path().join("file"), contents).unwrap();
         let output = gyre().current_dir(&dir).args(["server", flag, "file"]).output().unwrap();

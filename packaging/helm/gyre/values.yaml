@@ -14,6 +14,8 @@ secretName: ""
 settings:
   workers: 2
   memory: 1gb
+  # Seeds without data wait this long for the pods of an existing cluster to find them, which takes a DNS update.
+  bootstrap-settle-ms: 45000
 
 # The memory limit should be at least 1.25 × settings.memory + 64 MB.
 resources:

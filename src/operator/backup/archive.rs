@@ -5,7 +5,7 @@
 //! PREFIX/data/FILE.N        part N of a file, whose name is random
 //! ```
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -19,7 +19,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::contents::{Backup, create_file};
-use super::encryption::{EncryptionKey, MAGIC};
+use super::encryption::{EncryptionKey, MAGIC, OVERHEAD_BYTES};
 use super::manifest::{FileEntry, Manifest};
 use super::repository::Repository;
 use super::{BackupError, PROGRESS_TEMPLATE, file_error, in_parallel};
@@ -37,7 +37,7 @@ pub(super) struct Archive {
     runtime: Runtime,
     key: Option<EncryptionKey>,
     /// The parts that existed when the new backup began.
-    existing_parts: HashSet<String>,
+    existing_parts: HashMap<String, u64>,
 }
 
 impl Archive {
@@ -64,15 +64,21 @@ impl Archive {
             .enable_all()
             .build()
             .map_err(file_error(location.as_ref()))?;
-        Ok(Archive { store, runtime, key, existing_parts: HashSet::new() })
+        Ok(Archive { store, runtime, key, existing_parts: HashMap::new() })
     }
 
     fn objects(&self, prefix: &str) -> Result<Vec<ObjectMeta>, BackupError> {
         Ok(self.runtime.block_on(async { self.store.list(Some(&prefix.into())).try_collect().await })?)
     }
 
-    fn stored_parts(&self) -> Result<HashSet<String>, BackupError> {
-        Ok(self.objects(DATA)?.into_iter().map(|object| object.location.into()).collect())
+    /// The size of the contents of each part.
+    fn stored_parts(&self) -> Result<HashMap<String, u64>, BackupError> {
+        let overhead_bytes = self.key.as_ref().map_or(0, |_| OVERHEAD_BYTES);
+        Ok(self
+            .objects(DATA)?
+            .into_iter()
+            .map(|object| (object.location.into(), object.size.saturating_sub(overhead_bytes)))
+            .collect())
     }
 
     fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
@@ -115,7 +121,7 @@ impl Repository for Archive {
     }
 
     fn share(&self, _: &str, _: &Path, file: &FileEntry) -> bool {
-        parts(file).all(|part| self.existing_parts.contains(&part))
+        parts(file).filter_map(|part| self.existing_parts.get(&part)).sum::<u64>() == file.bytes
     }
 
     fn put(&self, path: &Path, file: &mut FileEntry, contents: &mut dyn Read) -> Result<(), BackupError> {
@@ -130,7 +136,7 @@ impl Repository for Archive {
     fn commit(&self, manifest: Manifest) -> Result<(), BackupError> {
         let stored_parts = self.stored_parts()?;
         if let Some(name) =
-            manifest.files().flat_map(|(_, file)| parts(file)).find(|part| !stored_parts.contains(part))
+            manifest.files().flat_map(|(_, file)| parts(file)).find(|part| !stored_parts.contains_key(part))
         {
             return Err(BackupError::Corrupt { name, reason: "it was deleted during the backup".into() });
         }

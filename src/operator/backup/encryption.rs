@@ -16,6 +16,8 @@ use super::{BackupError, file_error};
 
 pub(super) const MAGIC: &[u8] = b"gyre encrypted 1\n";
 const NONCE_BYTES: usize = 24;
+/// The magic, the nonce and the tag.
+pub(super) const OVERHEAD_BYTES: u64 = (MAGIC.len() + NONCE_BYTES + 16) as u64;
 /// The key derivation is fast, so the file must hold a random key rather than a password.
 const KEY_FILE_BYTES_MIN: usize = 32;
 

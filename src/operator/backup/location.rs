@@ -26,8 +26,9 @@ impl Location<'_> {
     pub fn list(self) -> Result<(), BackupError> {
         for (_, manifest) in self.open()?.list_by_age()? {
             println!(
-                "{}: nodes: {}, total size: {}",
+                "{}: cluster: {}, nodes: {}, total size: {}",
                 self.of_backup(&manifest),
+                manifest.cluster_id,
                 manifest.nodes.len(),
                 HumanBytes(manifest.total_bytes())
             );
@@ -37,7 +38,7 @@ impl Location<'_> {
 
     /// `gyre backup verify`: reads everything that a restore would read.
     pub fn verify(self) -> Result<(), BackupError> {
-        let backup = self.fetch()?;
+        let backup = self.fetch(None, true)?;
         println!("The backup {} is intact: {}", backup.manifest.name(), key_count_text(backup.verify()?));
         Ok(())
     }
@@ -61,8 +62,9 @@ impl Location<'_> {
         }
     }
 
-    /// Opens the backup that the location names, or else the newest one in it.
-    pub(super) fn fetch(self) -> Result<Backup, BackupError> {
+    /// Opens the backup that the location names, or else the newest one of the cluster `cluster_id`. If there is
+    /// none, `may_be_foreign` allows the newest one of the only other cluster.
+    pub(super) fn fetch(self, cluster_id: Option<&str>, may_be_foreign: bool) -> Result<Backup, BackupError> {
         let is_backup_name = |name: &str| jiff::civil::DateTime::strptime(NAME_FORMAT, name).is_ok();
         let (text, wanted) = match self.text.trim_end_matches('/').rsplit_once('/') {
             Some((parent, name)) if is_backup_name(name) && !Path::new(self.text).exists() => {
@@ -71,10 +73,19 @@ impl Location<'_> {
             _ => (self.text, None),
         };
         let repository = Location { text, ..self }.open()?;
-        let backup = repository
-            .list_by_age()?
-            .into_iter()
-            .rfind(|(name, _)| wanted.is_none_or(|wanted| wanted == name));
+        let mut backups = repository.list_by_age()?;
+        // The name is empty if the location is itself the directory of a backup.
+        if wanted.is_none() && cluster_id.is_some() && backups.iter().any(|(name, _)| !name.is_empty()) {
+            let clusters = std::collections::BTreeSet::from_iter(
+                backups.iter().map(|(_, manifest)| manifest.cluster_id.as_str()),
+            );
+            if cluster_id.is_some_and(|id| clusters.contains(id)) {
+                backups.retain(|(_, manifest)| Some(&*manifest.cluster_id) == cluster_id);
+            } else if clusters.len() > usize::from(may_be_foreign) {
+                return Err(BackupError::ForeignBackups);
+            }
+        }
+        let backup = backups.into_iter().rfind(|(name, _)| wanted.is_none_or(|wanted| wanted == name));
         let (name, manifest) = backup.ok_or_else(|| BackupError::NoBackup { location: self.text.into() })?;
         repository.fetch(&name, manifest)
     }

@@ -47,6 +47,12 @@ pub enum BackupError {
     NoBackup { location: String },
     #[error("{url}: the location must be a directory or s3://BUCKET/PREFIX")]
     BadUrl { url: String },
+    #[error(
+        "the backups are of other clusters. To use one, give its full name, as `gyre backup list` prints it"
+    )]
+    ForeignBackups,
+    #[error("the cluster has no database {db}; see the setting databases")]
+    NoDatabase { db: u8 },
     #[error("the backups are encrypted: use --encryption-key-file")]
     KeyRequired,
     #[error(

@@ -44,9 +44,19 @@ pub fn restore(
     mode: RestoreMode,
 ) -> Result<(), BackupError> {
     // Report a wrong address or password before a long download.
-    target.connect()?;
-    let backup = location.fetch()?;
-    backup.verify()?;
+    let (cluster_id, sizes) =
+        (field(&target.query_json(&["GYRE", "STATUS"])?, "cluster-id"), database_sizes(target)?);
+    let check_db = |db: u8| {
+        if is_client_db(db) && !sizes.contains_key(&db.into()) {
+            Err(BackupError::NoDatabase { db })
+        } else {
+            Ok(())
+        }
+    };
+    selection.db.map_or(Ok(()), check_db)?;
+    let may_be_foreign = matches!(mode, RestoreMode::Merge { .. }) || sizes.values().all(|size| *size == 0);
+    let backup = location.fetch(Some(&cluster_id), may_be_foreign)?;
+    backup.for_each_key(|db, key, _| if selection.contains(db, key) { check_db(db) } else { Ok(()) })?;
     match mode {
         RestoreMode::Merge { allow_resurrection } => merge(target, &backup, selection, allow_resurrection),
         RestoreMode::Rollback => roll_back(target, &backup, selection),

@@ -133,7 +133,7 @@ pub(super) fn import(
         bar.finish_and_clear();
     }
     summary.add(sink.drain()?);
-    users::import(target, shards, keep_existing)?;
+    users::import(target, shards, keep_existing, &[])?;
     Ok(summary)
 }
 

@@ -74,6 +74,12 @@ impl Shard {
         connect(self.info.clone()).map_err(self.error())
     }
 
+    /// A connection on which every step fails after `timeout`.
+    pub(super) fn connect_within(&self, timeout: std::time::Duration) -> Result<Connection, RedisError> {
+        let connection = Client::open(self.info.clone())?.get_connection_with_timeout(timeout)?;
+        connection.set_read_timeout(Some(timeout)).map(|()| connection)
+    }
+
     /// A function for `map_err` that names this shard in an error.
     pub(super) fn error(&self) -> impl Fn(RedisError) -> ImportError {
         |error| ImportError::server(&self.name(), &error)

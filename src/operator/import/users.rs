@@ -12,8 +12,14 @@ const IMPLICIT_RULES: [&[u8]; 3] = [b"sanitize-payload", b"skip-sanitize-payload
 const DEFAULT_RULES: [&[u8]; 5] = [b"on", b"nopass", b"~*", b"&*", b"+@all"];
 
 /// Creates the users of `shards` on `target`, and names those that are left out. With `keep_existing`, users that
-/// already exist are not replaced.
-pub(super) fn import(target: &NodeClient, shards: &[Shard], keep_existing: bool) -> Result<(), ImportError> {
+/// already exist are not replaced. Deletes those of `imported_earlier` that the source no longer has. Returns the names
+/// of the imported users.
+pub(super) fn import(
+    target: &NodeClient,
+    shards: &[Shard],
+    keep_existing: bool,
+    imported_earlier: &[Vec<u8>],
+) -> Result<Vec<Vec<u8>>, ImportError> {
     let mut lines = Vec::<Vec<u8>>::new();
     for shard in shards {
         match redis::cmd("ACL").arg("LIST").query::<Vec<Vec<u8>>>(&mut shard.connect()?) {
@@ -27,7 +33,14 @@ pub(super) fn import(target: &NodeClient, shards: &[Shard], keep_existing: bool)
     }));
     let connection = &mut sink::connect(target)?;
     let existing: Vec<Vec<u8>> = redis::cmd("ACL").arg("USERS").query(connection).unwrap_or_default();
-    let mut count = 0;
+    for name in existing.iter().filter(|name| !users.is_empty() && !users.contains_key(&name[..])) {
+        if !imported_earlier.contains(name)
+            || redis::cmd("ACL").arg("DELUSER").arg(name).exec(connection).is_err()
+        {
+            eprintln!("kept: ACL user {}", failure_line(name, "it exists only in Gyre"));
+        }
+    }
+    let mut imported = Vec::new();
     for (name, rules) in users {
         let result = match name {
             b"default" if rules == DEFAULT_RULES => continue,
@@ -44,12 +57,12 @@ pub(super) fn import(target: &NodeClient, shards: &[Shard], keep_existing: bool)
                 .map_err(|error| error_text(&error)),
         };
         match result {
-            Ok(()) => count += 1,
+            Ok(()) => imported.push(name.to_vec()),
             Err(reason) => eprintln!("left out: ACL user {}", failure_line(name, &reason)),
         }
     }
-    if count > 0 {
-        eprintln!("ACL users imported: {count}");
+    if !imported.is_empty() {
+        eprintln!("ACL users imported: {}", imported.len());
     }
-    Ok(())
+    Ok(imported)
 }

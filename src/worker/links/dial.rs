@@ -27,6 +27,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial reconnect delay, which doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The control plane redials members well within `bootstrap-settle-ms`. Seeds that have all lost their disks would
+/// otherwise form a second cluster before they hear from this one.
+const CONTROL_RETRY_DELAY_MAX: Duration = Duration::from_millis(150);
 
 /// Spawns a dial task for each peer for which `worker` has no dial task yet.
 pub(super) fn spawn_member_dial_tasks(worker: &Rc<Worker>) {
@@ -91,7 +94,9 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
             }
         }
         back_off(&worker, &target, retry_delay).await;
-        retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
+        let is_urgent = matches!(target, DialTarget::Member(_)) && worker.control_plane().is_some();
+        retry_delay =
+            (retry_delay * 2).min(if is_urgent { CONTROL_RETRY_DELAY_MAX } else { RETRY_DELAY_MAX });
     }
 }
 

@@ -60,9 +60,9 @@ pub(super) struct Applier {
     summary: TransferSummary,
 }
 
-/// The replication offset in a reply to `ROLE`, from a master or a replica.
+/// The replication offset in a reply to `ROLE`, from a master or a replica. Fails if a replica has lost its master.
 pub(super) fn role_offset(role: &[Value]) -> RedisResult<u64> {
-    let offset = role.iter().rfind(|item| matches!(item, Value::Int(_)));
+    let offset = role.iter().rfind(|item| matches!(item, Value::Int(0..)));
     Ok(redis::from_redis_value_ref(offset.unwrap_or(&Value::Nil))?)
 }
 

@@ -62,7 +62,7 @@ impl Link {
                 eprintln!("{}: the link is broken ({error}); reconnecting", self.shard.name());
             }
             failure_count += 1;
-            if error.kind() == ErrorKind::StorageFull
+            if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::Unsupported)
                 || linked_at
                     .map_or(failure_count >= FIRST_ATTEMPTS_MAX, |at| at.elapsed() > OUTAGE_DURATION_MAX)
             {
@@ -142,6 +142,15 @@ impl Link {
                     return Ok(());
                 }
                 (received.clone(), None)
+            }
+            (["+FULLRESYNC", id, _], Some(received))
+                if self.spool.is_none() || *id != received.replication_id =>
+            {
+                // The source may have restarted empty, or the application may already have switched.
+                return Err(io::Error::new(
+                    ErrorKind::Unsupported,
+                    "the source cannot continue the stream, and a new snapshot would delete the cluster's keys. Use --replace to start over",
+                ));
             }
             (["+FULLRESYNC", id, offset], _) => {
                 let offset = offset.parse::<i64>().map_err(io::Error::other)?.unsigned_abs();

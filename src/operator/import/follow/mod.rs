@@ -31,6 +31,8 @@ use super::{ImportError, users, verify};
 use crate::operator::status::{NodeClient, field, key_count_text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The lag is unknown if the source takes longer to report its offset.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between status lines. The source counts as idle after this long without a write.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -55,11 +57,11 @@ pub fn follow(target: &NodeClient, url: &str, options: FollowOptions<'_>) -> Res
         flag::register(signal, Arc::clone(&is_cutover_requested)).map_err(ImportError::Signals)?;
     }
     let mut migration = Migration::start(target, &shards, state, options.state_file)?;
-    let mut are_users_imported = false;
+    let mut first_users = None;
     while !is_cutover_requested.load(Ordering::Acquire) {
         migration.poll()?;
-        if migration.lag_bytes().is_some() && !std::mem::replace(&mut are_users_imported, true) {
-            users::import(target, &shards, false)?;
+        if migration.lag_bytes().is_some() && first_users.is_none() {
+            first_users = Some(users::import(target, &shards, false, &[])?);
         }
     }
     if migration.followers.iter().any(|follower| follower.progress.lock().applied.is_none()) {
@@ -67,7 +69,7 @@ pub fn follow(target: &NodeClient, url: &str, options: FollowOptions<'_>) -> Res
     }
     eprintln!("Cutover: applying the remaining writes, and comparing all keys. Interrupt again to abort.");
     let write_count = migration.catch_up()?;
-    users::import(target, &shards, false)?;
+    users::import(target, &shards, false, &first_users.unwrap_or_default())?;
     let result = verify::verify(target, &shards);
     if migration.catch_up()? != write_count {
         return Err(ImportError::SourceNotIdle);
@@ -116,7 +118,8 @@ impl Follower {
     /// Updates `source_offset`. Returns the shards of the source, if it is reachable.
     fn poll(&mut self) -> Option<Vec<Shard>> {
         self.source_offset = None;
-        let mut connection = self.connection.take().or_else(|| self.shard.connect().ok())?;
+        let mut connection =
+            self.connection.take().or_else(|| self.shard.connect_within(POLL_TIMEOUT).ok())?;
         self.source_offset = role_offset(&redis::cmd("ROLE").query::<Vec<_>>(&mut connection).ok()?).ok();
         let shards = self.shard.all(&mut connection).ok()?;
         self.connection = Some(connection);
@@ -136,7 +139,7 @@ struct Migration<'a> {
     state: SavedState,
     state_file: Option<&'a Path>,
     reported_at: Instant,
-    reported_line: String,
+
     reported_write_count: u64,
 }
 
@@ -182,7 +185,7 @@ impl<'a> Migration<'a> {
             state,
             state_file,
             reported_at: Instant::now(),
-            reported_line: String::new(),
+
             reported_write_count: 0,
         })
     }
@@ -222,7 +225,10 @@ impl<'a> Migration<'a> {
         let failure_count: u64 =
             self.followers.iter().map(|follower| follower.progress.lock().summary.failure_count).sum();
         let line = match self.lag_bytes() {
-            None => "lag unknown: waiting for a snapshot or for the link".into(),
+            None => {
+                "lag unknown: waiting for a snapshot, for the link, or for the source to reach its own master"
+                    .into()
+            }
             Some(0) if write_count == self.reported_write_count && failure_count == 0 => {
                 "lag 0 B: in sync, and the source is idle. Press Ctrl-C to verify and finish".into()
             }
@@ -232,11 +238,8 @@ impl<'a> Migration<'a> {
                 HumanCount(write_count)
             ),
         };
-        if line != self.reported_line {
-            eprintln!("{line}");
-        }
-        (self.reported_at, self.reported_line, self.reported_write_count) =
-            (Instant::now(), line, write_count);
+        eprintln!("{line}");
+        (self.reported_at, self.reported_write_count) = (Instant::now(), write_count);
     }
 
     fn lag_bytes(&self) -> Option<u64> {
