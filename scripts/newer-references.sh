@@ -3,7 +3,7 @@
 # binaries. Tests use these servers and Debian's `redis-server` as *references*: they compare Gyre's replies
 # with the replies of each reference.
 #
-# By default, the script installs Redis 7.2 and Valkey from conda-forge into the build directory. To install
+# By default, the script installs Redis 8.8 and Valkey from conda-forge into the build directory. To install
 # other servers instead, pass them as arguments, such as `kvrocks=2.14.0`. If a package's binary has another
 # name, append it, as in `seaweedfs=4.18:weed`. The script prints no paths if `micromamba` is not installed.
 set -euo pipefail
@@ -14,7 +14,7 @@ if ! command -v micromamba >/dev/null; then
   exit
 fi
 target_dir=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-[ $# -gt 0 ] || set -- redis-server=7.2.11 valkey-server=9.1.0
+[ $# -gt 0 ] || set -- redis-server=8.8.0 valkey-server=9.1.0
 for argument; do
   package=${argument%%:*} name=${argument##*:}
   dir="$target_dir/references/$package"

@@ -141,7 +141,7 @@ fn accept_unix_clients(
         } else if let Some(worker) = worker_indexes.next() {
             let permit = shared.clients.permits.acquire();
             node.on_worker(worker, |worker| {
-                worker.clients().accept(worker, DetachedStream::Unix(stream), permit)
+                worker.clients().accept(worker, DetachedStream::Unix(stream), permit);
             });
         }
     };

@@ -89,6 +89,12 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     acl_file::load_at_startup(&node, &shared.users).map_err(|reason| NodeError::AclFile { reason })?;
     acl_refresh::load_persisted(&node, &shared.users)?;
     shared.backups.load(&node.store)?;
+    let backup_node = Arc::clone(&node);
+    shared.backups.take.get_or_init(|| {
+        Arc::new(move || {
+            crate::operator::backup::take_for_save(&backup_node).map_err(|error| error.to_string())
+        })
+    });
     banner::log(&node);
     let mut worker_threads = Vec::new();
     for (index, mailbox_receiver) in receivers.into_iter().enumerate() {

@@ -102,6 +102,10 @@ pub(crate) enum NameArgs {
     LastOfGroup(usize),
     /// The arguments form pairs, such as `field value`, and the first argument of each pair is a name.
     FirstOfPair,
+    /// The names follow `FIELDS count`, and each starts a group of this many arguments.
+    Fields(usize),
+    /// The only argument holds encoded element IDs.
+    EncodedIds,
 }
 
 /// The options of `ZADD` and `GEOADD`, which precede the members.
@@ -116,6 +120,14 @@ impl ElementAccess {
         let element_names: Vec<&[u8]> = match name_args {
             NameArgs::One(index) => args.get(index).copied().into_iter().collect(),
             NameArgs::All => args.to_vec(),
+            NameArgs::Fields(group_len) => args
+                .iter()
+                .copied()
+                .skip_while(|arg| !is_keyword(arg, "fields"))
+                .skip(2)
+                .step_by(group_len)
+                .collect(),
+            NameArgs::EncodedIds => return Some(ElementId::decode_all(args.first()?).collect()),
             NameArgs::FirstOfPair => args.iter().step_by(2).copied().collect(),
             NameArgs::LastOfGroup(group_len) => {
                 let option_count = args.iter().take_while(is_option).count();

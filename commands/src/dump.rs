@@ -1,14 +1,18 @@
 //! Conversion between collections and values in Redis's dump format (RDB), for `DUMP` and `RESTORE`.
 
-use gyre_rdb::{PayloadWriter, Value};
-use gyre_storage::{Element, ElementKind, ElementScan, Sorter, SpillSpace, UnixMillis};
+use gyre_rdb::{ExpiringField, PayloadWriter, Value};
+use gyre_storage::{
+    Element, ElementId, ElementKind, ElementScan, FieldAttributes, Sorter, SpillSpace, UnixMillis, Version,
+};
 use itertools::Itertools;
 
+use crate::bloom::filter::Filter;
 use crate::error::CommandError;
 use crate::limits::{check_group_or_consumer_name, check_pending_name_bytes};
 use crate::multi_key::{list_element, named_element};
+use crate::order::{self, ORDERED_LEN_MAX};
 use crate::range_reply::{LongReply, PIECE_BYTES};
-use crate::{KeyView, NewCollection, score, stream};
+use crate::{KeyView, NewCollection, json, score, stream};
 
 /// The collection in `key` as an RDB value, or `None` if the key holds no collection.
 pub fn to_rdb(key: &KeyView) -> Option<Value> {
@@ -49,9 +53,10 @@ impl Parts {
     fn new(key: KeyView) -> Option<Parts> {
         let kind = key.elements().kind()?;
         let elements = match kind {
-            ElementKind::SortedSet => key.elements().scan_by_score(0..usize::MAX),
+            // A filter is converted in one part.
+            ElementKind::Bloom => Vec::new().into(),
             ElementKind::Stream => key.scan_all(ElementKind::StreamEntry),
-            _ => key.scan_all(kind),
+            _ => order::scan(key.elements(), kind),
         };
         Some(Parts { key, kind, elements })
     }
@@ -67,6 +72,13 @@ impl Parts {
             (|element: &Element| element.name().to_vec(), |element: &Element| element.value().to_vec());
         let (items, is_last) = (elements.iter(), self.elements.len() == 0);
         let part = match self.kind {
+            ElementKind::Json => Value::Json(items.map(value).next().unwrap_or_default()),
+            ElementKind::Bloom => Value::Bloom(Filter::read(&self.key).to_rdb(Some(&self.key))),
+            ElementKind::Hash if self.key.has_expiring_fields() => Value::ExpiringHash(
+                items
+                    .map(|field| (name(field), value(field), field.attributes().expiry.map(|at| at.0)))
+                    .collect(),
+            ),
             ElementKind::Hash => Value::Hash(items.map(|field| (name(field), value(field))).collect()),
             ElementKind::Set => Value::Set(items.map(name).collect()),
             ElementKind::SortedSet => {
@@ -87,7 +99,12 @@ impl Parts {
 /// but not yet acknowledged) would take too much space. Each pending entry stores a copy of its consumer's
 /// name.
 pub fn check_restorable(value: &Value) -> Result<(), CommandError> {
-    let Value::Stream(stream) = value else { return Ok(()) };
+    let stream = match value {
+        Value::Stream(stream) => stream,
+        Value::Json(text) => return json::document::parse(text).map(drop),
+        Value::Bloom(filter) => return Filter::check(filter),
+        _ => return Ok(()),
+    };
     for group in &stream.groups {
         check_group_or_consumer_name(&group.name)?;
         group.consumers.iter().try_for_each(|consumer| check_group_or_consumer_name(&consumer.name))?;
@@ -110,23 +127,44 @@ pub(crate) struct CollectionBuilder<'a> {
     space: &'a SpillSpace,
     now: UnixMillis,
     sorter: Sorter,
+    /// The number of hash fields so far.
+    field_count: usize,
 }
 
 impl CollectionBuilder<'_> {
     pub(crate) fn new(space: &SpillSpace, now: UnixMillis) -> CollectionBuilder<'_> {
-        CollectionBuilder { space, now, sorter: Sorter::by_id(space) }
+        CollectionBuilder { space, now, sorter: Sorter::by_id(space), field_count: 0 }
     }
 
     /// Adds the elements of `part`, and returns the type of the collection, or else the string that `part` holds.
     pub(crate) fn add(&mut self, part: Value) -> Result<ElementKind, Vec<u8>> {
         use ElementKind::{Hash, List, Set, SortedSet, Stream};
+        let mut field = |(name, value, expiry_ms): ExpiringField| {
+            let position = u16::try_from(self.field_count)
+                .ok()
+                .filter(|_| self.field_count < ORDERED_LEN_MAX)
+                .unwrap_or(0);
+            self.field_count += 1;
+            let attributes =
+                FieldAttributes { created_at: None, position, expiry: expiry_ms.map(UnixMillis) };
+            Element::with_attributes(
+                ElementId::from_name(Hash, &name),
+                Version::ZERO,
+                &name,
+                &value,
+                attributes,
+            )
+        };
         let (kind, elements): (_, &mut dyn Iterator<Item = Element>) = match part {
             Value::String(string) => return Err(string),
             Value::List(values) => (List, &mut values.into_iter().map(|value| list_element(&value))),
             Value::Set(names) => (Set, &mut names.into_iter().map(|name| named_element(Set, &name, b""))),
             Value::Hash(fields) => {
-                (Hash, &mut fields.into_iter().map(|(name, value)| named_element(Hash, &name, &value)))
+                (Hash, &mut fields.into_iter().map(|(name, value)| field((name, value, None))))
             }
+            Value::ExpiringHash(fields) => (Hash, &mut fields.into_iter().map(field)),
+            Value::Json(text) => (ElementKind::Json, &mut json::document::to_element(&text).into_iter()),
+            Value::Bloom(filter) => (ElementKind::Bloom, &mut Filter::elements_of(filter)),
             Value::SortedSet(members) => (
                 SortedSet,
                 &mut members
@@ -179,7 +217,12 @@ mod tests {
             extra in prop::collection::vec("(hset key [a-z] 1|sadd key [a-z]|zadd key [0-9] [a-z]|lpush key [a-z])", 0..9),
         ) {
             let commands: Vec<String> = [setup.to_string()].into_iter().chain(extra).collect();
-            let (before, after) = dump_before_and_after_restore(&commands);
+            let (mut before, mut after) = dump_before_and_after_restore(&commands);
+            // The order of a set of strings is unspecified.
+            if let (Some(gyre_rdb::Value::Set(before)), Some(gyre_rdb::Value::Set(after))) = (&mut before, &mut after) {
+                before.sort();
+                after.sort();
+            }
             prop_assert!(before.is_some());
             prop_assert_eq!(before, after);
         }

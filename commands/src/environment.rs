@@ -16,6 +16,18 @@ use crate::range_reply::LongReply;
 /// The [scan limit](with_scan_limit) up to which a command computes its result on the event loop.
 const INLINE_LEAVES_MAX: usize = 256;
 
+/// Redis's thresholds for compact encodings, with their defaults. In Gyre, they affect only `OBJECT ENCODING`.
+pub const ENCODING_LIMITS: [(&str, i64); 8] = [
+    ("list-max-listpack-size", -2),
+    ("hash-max-listpack-entries", 512),
+    ("hash-max-listpack-value", 64),
+    ("set-max-intset-entries", 512),
+    ("set-max-listpack-entries", 128),
+    ("set-max-listpack-value", 64),
+    ("zset-max-listpack-entries", 128),
+    ("zset-max-listpack-value", 64),
+];
+
 /// One attempt to serve a blocking command. Its result is `None` if there is nothing to read yet.
 pub type TryServeFuture<'a> = LocalBoxFuture<'a, Result<Option<Reply>, CommandError>>;
 
@@ -32,6 +44,8 @@ pub struct Wait<'a> {
     pub group: Option<&'a [u8]>,
     /// `None` means no limit.
     pub timeout: Option<Duration>,
+    /// If set, the command is attempted at this interval, instead of after writes.
+    pub poll_interval: Option<Duration>,
 }
 
 /// The environment of one executing command. The default methods describe an environment that has no ACLs,
@@ -61,6 +75,16 @@ pub trait Environment {
 
     /// Where intermediate results are kept that do not fit in memory.
     fn spill_space(&self) -> &SpillSpace;
+
+    /// The current values of the [`ENCODING_LIMITS`].
+    fn encoding_limits(&self) -> [i64; 8] {
+        ENCODING_LIMITS.map(|(_, default)| default)
+    }
+
+    /// The recent reads of `key`; `None` unless the eviction policy is LFU.
+    fn access_frequency(&self, _key: &[u8]) -> Option<u16> {
+        None
+    }
 
     /// Whether the client can receive the command's reply in pieces. A script cannot.
     fn can_defer_reply(&self) -> bool {

@@ -14,8 +14,8 @@ use crate::combine::combine;
 use crate::error::{CommandError, CommandResult};
 use crate::gather::sum;
 use crate::keyspace::Keyspace;
-use crate::operation::{Rmw, put_command};
-use crate::spec::{CommandSpec, Flags, Handler, KeyEnv, KeyOp};
+use crate::operation::{Rmw, SetCondition, put_command};
+use crate::spec::{CommandSpec, Flags, Handler, KeyEnv, KeyOp, StringUpdate};
 use crate::value::value_reply;
 
 /// Runs the data command `spec`. `args` must satisfy its arity. If the command needs a transaction to be
@@ -74,6 +74,25 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
             cx.write(db, key, (!is_deletion).then_some(value), expiry).await.map(|()| Reply::Ok)
         }
         KeyOp::Rmw { rmw, reply } => cx.rmw(db, key, &rmw).await.map(reply),
+        KeyOp::Update(_) if !cx.is_in_transaction() => Err(CommandError::NeedsOffload),
+        KeyOp::Update(plan) => {
+            Box::pin(async {
+                let (update, reply) = plan(&cx.read_summary(db, key).await?, args, cx.now())?;
+                let rmw = match &update {
+                    StringUpdate::Nothing => return Ok(reply),
+                    StringUpdate::Delete => Rmw::Delete,
+                    StringUpdate::Set(value, encoding, expiry) => Rmw::Set {
+                        value,
+                        encoding: *encoding,
+                        condition: SetCondition::Always,
+                        expiry: *expiry,
+                        get: false,
+                    },
+                };
+                cx.rmw(db, key, &rmw).await.map(|_| reply)
+            })
+            .await
+        }
     }
 }
 

@@ -20,11 +20,24 @@ const DECIMALS: usize = 17;
 const INTEGER_EXPONENT: i128 = 16_383 + 63;
 
 /// An operand of `INCRBYFLOAT`. Infinity can be parsed, but any sum with it is rejected.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 pub struct Extended(X87DoubleExtended);
+
+impl std::ops::Neg for Extended {
+    type Output = Extended;
+
+    fn neg(self) -> Extended {
+        Extended(-self.0)
+    }
+}
 
 impl Extended {
     pub const ZERO: Extended = Extended(X87DoubleExtended::ZERO);
+
+    /// The greatest finite number.
+    pub(crate) fn largest() -> Extended {
+        Extended(X87DoubleExtended::largest())
+    }
 
     /// Parses like Redis's `string2ld`: the whole input must be a number, with no surrounding spaces. Accepts
     /// `0x1.8p3` and `inf`, and rejects `nan` and out-of-range values.

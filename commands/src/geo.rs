@@ -4,6 +4,8 @@
 //! that share a prefix therefore form a rectangle on the map, called a *geohash cell*, and a search reads
 //! only the score ranges of a few such cells: see [`geohash`](crate::geohash).
 
+mod polygon;
+
 use gyre_protocol::Reply;
 use gyre_storage::{Element, Sorter};
 
@@ -44,7 +46,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Geo.command("geosearch", -7, Handler::Collection(geosearch))
         .flags("readonly").key_specs(&[key("RO access")])
         .lookups(Lookups::FIRST)
-        .arguments("key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [WITHCOORD] [WITHDIST] [WITHHASH]")
+        .arguments("key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)|polygon:(BYPOLYGON num-vertices:integer vertices:(longitude:double latitude:double)...)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [WITHCOORD] [WITHDIST] [WITHHASH]")
         .since("6.2.0")
         .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
         .summary("Find the locations within a radius or rectangle around a point or a member"),
@@ -52,7 +54,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom").key_specs(&[key("OW update"), keys(2, 0, 1, "RO access")])
         .events('z', |log| log.replaced("geosearchstore"))
         .lookups(Lookups::FIRST)
-        .arguments("destination:key source:key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [STOREDIST]")
+        .arguments("destination:key source:key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)|polygon:(BYPOLYGON num-vertices:integer vertices:(longitude:double latitude:double)...)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [STOREDIST]")
         .since("6.2.0")
         .complexity("O(log N + M log M) for a source of N members; M is the number of members examined or stored, plus the previous size of the destination")
         .summary("Run GEOSEARCH, and overwrite the destination key with the matches"),
@@ -276,6 +278,8 @@ struct Search {
     center: Option<Center>,
     /// The search area, and the number of meters in the distance unit that the command uses.
     shape: Option<(Shape, f64)>,
+    /// If set, `center` and `shape` enclose the polygon.
+    polygon: Option<polygon::Polygon>,
     /// Whether the options `STORE destination` and `STOREDIST destination` are allowed.
     may_store: bool,
     /// The kind of scores to store at the destination key. `None` if the command only replies with the
@@ -302,6 +306,34 @@ impl Search {
                 _ if is_keyword(option, "WITHDIST") => self.with_distance = true,
                 _ if is_keyword(option, "WITHHASH") => self.with_hash = true,
                 _ if is_keyword(option, "WITHCOORD") => self.with_coordinates = true,
+                (_, [count, rest @ ..])
+                    if self.is_geosearch
+                        && self.center.is_none()
+                        && self.shape.is_none()
+                        && is_keyword(option, "BYPOLYGON") =>
+                {
+                    let count =
+                        parse_i64(count).map_err(|_| CommandError::text("ERR invalid number of vertices"))?;
+                    let count =
+                        usize::try_from(count).ok().filter(|count| (3..=rest.len() / 2).contains(count));
+                    let coordinates;
+                    (coordinates, args) = rest.split_at(
+                        2 * count.ok_or(CommandError::text(
+                            "ERR GEOSEARCH BYPOLYGON must have at least 3 vertices",
+                        ))?,
+                    );
+                    let vertices = coordinates
+                        .as_chunks()
+                        .0
+                        .iter()
+                        .map(|[longitude, latitude]| parse_point(longitude, latitude));
+                    let (center, circle) = self
+                        .polygon
+                        .insert(polygon::Polygon(vertices.collect::<Result<_, _>>()?))
+                        .enclosing_circle();
+                    (self.center, self.shape) = (Some(Center::At(center)), Some((circle, 1.0)));
+                    (from_member, from_point, by_radius, by_box) = (true, true, true, true);
+                }
                 _ if is_keyword(option, "ANY") => self.accepts_any_matches = true,
                 _ if is_keyword(option, "ASC") => self.is_descending = Some(false),
                 _ if is_keyword(option, "DESC") => self.is_descending = Some(true),
@@ -389,7 +421,7 @@ impl Search {
     }
 
     /// The matching members, with their distances in the search's unit.
-    fn find<'a>(&self, key: &'a KeyView) -> Box<dyn Iterator<Item = (Element, f64)> + 'a> {
+    fn find<'a>(&'a self, key: &'a KeyView) -> Box<dyn Iterator<Item = (Element, f64)> + 'a> {
         let (Some(Center::At(center)), Some((shape, meters_per_unit))) = (self.center, self.shape) else {
             return Box::new(std::iter::empty());
         };
@@ -406,6 +438,11 @@ impl Search {
                 .take_while(move |member| member.score() < cell.end)
         });
         let matches = members
+            .filter(|member| {
+                self.polygon
+                    .as_ref()
+                    .is_none_or(|polygon| polygon.contains(Point::from_score(member.score())))
+            })
             .filter_map(move |member| {
                 shape.distance(center, Point::from_score(member.score())).map(|meters| (member, meters))
             })
@@ -512,71 +549,4 @@ fn coordinates_reply(point: Point) -> Reply {
 }
 
 #[cfg(test)]
-mod tests {
-    use crate::testing::Keyspace;
-
-    #[test]
-    fn replies_match_redis() {
-        let lines = "
-            geosearch key FROMMEMBER x BYRADIUS 1 m  = []
-            geoadd key 13.361389 38.115556 Palermo 15.087269 37.502669 Catania = 2
-            zscore key Palermo                       = 3479099956230698
-            geodist key Palermo Catania              = 166274.1516
-            geodist key Palermo Catania MI           = 103.3182
-            geodist key Palermo x                    = nil
-            geohash key Palermo Catania x            = [sqc8b49rny0 sqdtr74hyu0 nil]
-            geopos key Palermo x                     = [[13.36138933897018433 38.11555639549629859] nil array]
-            georadius key 15 37 200 km WITHDIST DESC = [[Palermo 190.4424] [Catania 56.4413]]
-            georadiusbymember key Palermo 200 km ASC = [Palermo Catania]
-            geosearch key FROMLONLAT 15 37 BYBOX 400 400 km COUNT 1 WITHHASH = [[Catania 3479447370796909]]
-            geosearch key FROMMEMBER x BYRADIUS 1 m  = ERR could not decode requested zset member
-            geosearch key FROMMEMBER Palermo BYRADIUS 1 m ANY = ERR the ANY argument requires COUNT argument
-            geoadd key 181 0 x                       = ERR invalid longitude,latitude pair 181.000000,0.000000";
-        Keyspace::default().check(lines);
-    }
-
-    #[test]
-    fn search_results_can_be_stored() {
-        let lines = "
-            geoadd from 0 0 center 1 0 east 0 2 north   = 3
-            geosearchstore to from FROMLONLAT 0 0 BYRADIUS 200 km = 2
-            zrange to 0 -1 WITHSCORES                   = [center: 3377699720527872, east: 3377736806566050]
-            geosearchstore to from FROMMEMBER center BYBOX 100 900 km STOREDIST COUNT 5 DESC = 2
-            zrange to 0 -1                              = [center north]
-            georadius from 0 0 300 km STORE other STOREDIST to COUNT 1 DESC = 1
-            zrange to 0 -1 WITHSCORES                   = [north: 222.45262064898048]
-            zcard other                                 = 0
-            georadius from 0 0 200 km WITHDIST          = [[center 0.0003] [east 111.2263]]
-            georadiusbymember from east 1 m store from  = 1
-            zrange from 0 -1                            = [east]
-            georadiusbymember none east 1 m store from  = 0
-            zcard from                                  = 0
-            geosearchstore to to FROMLONLAT 0 0 BYRADIUS 1 m STORE a = ERR syntax error
-            geosearchstore to to FROMLONLAT 0 0 BYRADIUS 1 m WITHDIST = ERR GEOSEARCHSTORE is not compatible with \
-                WITHDIST, WITHHASH and WITHCOORD options
-            georadius to 0 0 1 m WITHHASH STORE a       = ERR STORE option in GEORADIUS is not compatible with \
-                WITHDIST, WITHHASH and WITHCOORD options
-            georadius_ro to 0 0 1 m STORE a             = ERR syntax error
-            georadius to 0 0 1 m STORE                  = ERR syntax error";
-        Keyspace::default().check(lines);
-    }
-
-    #[test]
-    fn searches_wrap_around_the_antimeridian() {
-        let lines = "
-            geoadd key 180 0 east -180 0 west 179.99 0 near 179 0 far = 4
-            geosearch key FROMLONLAT -179.99 0 BYRADIUS 3 km ASC = [west east near]";
-        Keyspace::default().check(lines);
-    }
-
-    #[test]
-    fn members_in_the_center_cell_are_found_first() {
-        let lines = "
-            geoadd key 45 65 middle -135 85.05 beyond-the-pole = 2
-            georadiusbymember key middle 5009431 m             = [middle beyond-the-pole]
-            georadiusbymember key middle 5009431 m COUNT 1 ANY = [middle]
-            geoadd city -73.9902 40.7362 north -74.0131 40.7126 south = 2
-            georadius city -73.9798 40.7598 10 km              = [south north]";
-        Keyspace::default().check(lines);
-    }
-}
+mod tests;

@@ -96,17 +96,17 @@ fn union(encoded_sketches: &[&[u8]]) -> Result<HyperLogLog, CommandError> {
 /// An element's register index and rank. The low bits of the element's hash are the index, and the rank is
 /// the position of the lowest 1 bit among the remaining bits, counting from 1.
 fn register_and_rank(element: &[u8]) -> (usize, u8) {
-    let hash = murmur(element);
+    let hash = murmur(element, 0xadc8_3b19);
     let index = usize::try_from(hash & ((1 << INDEX_BITS) - 1)).unwrap_or_default();
     // The extra 1 bit limits the rank if all remaining bits are zero.
     let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() + 1;
     (index, u8::try_from(rank).unwrap_or_default())
 }
 
-/// `MurmurHash64A` with Redis's seed.
-fn murmur(bytes: &[u8]) -> u64 {
+/// `MurmurHash64A`.
+pub(crate) fn murmur(bytes: &[u8], seed: u64) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    let mut hash = 0xadc8_3b19 ^ (bytes.len() as u64).wrapping_mul(FACTOR);
+    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(FACTOR);
     let (words, tail_bytes) = bytes.as_chunks::<8>();
     for word in words {
         let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);

@@ -4,6 +4,7 @@
 //! 128-bit number (`raw`). For a hash field, or a member of a set or sorted set, that number is a hash of the
 //! name. For a list element or a stream entry, it determines the element's place in the order.
 
+mod fields;
 mod overlay;
 mod ranges;
 
@@ -92,6 +93,8 @@ pub struct KeyView {
     new_expiry: Option<Option<UnixMillis>>,
     /// See [`KeyView::touch`].
     is_touched: bool,
+    /// Numbers the hash fields that this view adds.
+    added_field_count: u16,
     /// Whether a [long reply](RangeReply) fails with [`CommandError::LongReply`], and is kept in `long_reply`.
     pub(crate) defers_long_reply: bool,
     pub(crate) long_reply: Option<Box<RangeReply>>,
@@ -113,6 +116,7 @@ impl KeyView {
             original_expiry,
             new_expiry: None,
             is_touched: false,
+            added_field_count: 0,
             defers_long_reply: false,
             long_reply: None,
             spill_space: None,
@@ -130,7 +134,7 @@ impl KeyView {
             // tombstones. Only the actor that pushed a list element may remove it with a watermark.
             let was_pushed_by_this_actor = id.kind == ElementKind::List && id.halves().1 == self.env.actor;
             if let Some(element) = element {
-                patch.put(id, element.name(), element.value());
+                patch.put_element(element);
             } else if stream_watermarks.iter().any(|watermark| watermark.covers(id)) {
                 // This removal needs no tombstone, because a stream trim watermark (added below) covers it.
             } else if was_pushed_by_this_actor

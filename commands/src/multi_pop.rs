@@ -25,14 +25,14 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Find the first non-empty list among the keys, and take up to COUNT values off one of its ends"),
     Group::List.command("blpop", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::List, b"lpop"))))
-        .flags("write noscript blocking").key_specs(&[keys(1, -2, 1, "RW access delete")])
+        .flags("write blocking").key_specs(&[keys(1, -2, 1, "RW access delete")])
         .with(Traits::BARRIER).events('l', |log| log.updated("lpop"))
         .arguments("key... timeout:double").since("2.0.0")
         .complexity("O(K + log N) for K keys and a list of N elements")
         .summary("Like LPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value"),
     Group::List.command("brpop", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::List, b"rpop"))))
-        .flags("write noscript blocking").key_specs(&[keys(1, -2, 1, "RW access delete")])
+        .flags("write blocking").key_specs(&[keys(1, -2, 1, "RW access delete")])
         .with(Traits::BARRIER).events('l', |log| log.updated("rpop"))
         .arguments("key... timeout:double").since("2.0.0")
         .complexity("O(K + log N) for K keys and a list of N elements")
@@ -53,14 +53,14 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Find the first non-empty sorted set among the keys, and take up to COUNT members off one of its ends"),
     Group::SortedSet.command("bzpopmin", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::SortedSet, b"zpopmin"))))
-        .flags("write noscript blocking fast").key_specs(&[keys(1, -2, 1, "RW access delete")])
+        .flags("write blocking fast").key_specs(&[keys(1, -2, 1, "RW access delete")])
         .with(Traits::BARRIER).events('z', |log| log.updated("zpopmin"))
         .arguments("key... timeout:double").since("5.0.0")
         .complexity("O(K + log N) for K keys and a sorted set of N members")
         .summary("Like ZPOPMIN on the first non-empty key; if all are empty, wait until a client of any node adds a member"),
     Group::SortedSet.command("bzpopmax", -3,
         Handler::Keys(|cx, args| Box::pin(blocking_pop(cx, args, ElementKind::SortedSet, b"zpopmax"))))
-        .flags("write noscript blocking fast").key_specs(&[keys(1, -2, 1, "RW access delete")])
+        .flags("write blocking fast").key_specs(&[keys(1, -2, 1, "RW access delete")])
         .with(Traits::BARRIER).events('z', |log| log.updated("zpopmax"))
         .arguments("key... timeout:double").since("5.0.0")
         .complexity("O(K + log N) for K keys and a sorted set of N members")
@@ -118,7 +118,7 @@ async fn blocking_pop(
         }
         Ok(None)
     };
-    let wait = Some(Wait { keys: &keys, kind, group: None, timeout });
+    let wait = Some(Wait { keys: &keys, kind, group: None, timeout, poll_interval: None });
     Ok(cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?.unwrap_or(Reply::NullArray))
 }
 
@@ -159,7 +159,7 @@ async fn blocking_mpop(cx: &dyn DynKeyspace, args: &OwnedArgs, ends: PopCommands
         let reply = mpop(cx, args.args().from(1), ends).await;
         finish_attempt(cx, args, reply.map(|reply| (reply != Reply::NullArray).then_some(reply))).await
     };
-    let wait = Some(Wait { keys: &keys, kind: ends.kind, group: None, timeout });
+    let wait = Some(Wait { keys: &keys, kind: ends.kind, group: None, timeout, poll_interval: None });
     Ok(cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?.unwrap_or(Reply::NullArray))
 }
 

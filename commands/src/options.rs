@@ -25,7 +25,9 @@ const BAD_CURSOR: CommandError = CommandError::text("ERR invalid cursor");
 
 /// The options that follow `SET key value`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SetOptions {
+pub struct SetOptions<'a> {
+    /// `IFEQ` or one of its variants, with its operand.
+    pub comparison: Option<(Comparison, &'a [u8])>,
     /// `NX`, `XX`.
     pub condition: SetCondition,
     /// `EX`, `PX`, `EXAT`, `PXAT` or `KEEPTTL`. [`ExpiryChange::Clear`] if none of these options is given.
@@ -69,7 +71,16 @@ impl TimeFormat {
 pub fn parse_set<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
-) -> Result<SetOptions, CommandError> {
+) -> Result<SetOptions<'a>, CommandError> {
+    parse_set_options(&mut options, now, "set")
+}
+
+/// Like [`parse_set`], with the name of the `command` for errors.
+pub(crate) fn parse_set_options<'a>(
+    mut options: impl Iterator<Item = &'a [u8]>,
+    now: UnixMillis,
+    command: &'static str,
+) -> Result<SetOptions<'a>, CommandError> {
     let mut parsed_options = SetOptions::default();
     let mut time_option = None;
     while let Some(option) = options.next() {
@@ -84,15 +95,27 @@ pub fn parse_set<'a>(
             None if is_keyword(option, "xx") && parsed_options.condition != SetCondition::Nx => {
                 parsed_options.condition = SetCondition::Xx;
             }
-            None if is_keyword(option, "get") => parsed_options.get = true,
+            None if is_keyword(option, "get") && command == "set" => parsed_options.get = true,
             None if is_keyword(option, "keepttl") && time_option.is_none() => {
                 parsed_options.expiry = ExpiryChange::Keep;
             }
-            None => return Err(CommandError::SYNTAX),
+            None => {
+                let is_allowed = |new: &Comparison| {
+                    command == "set"
+                        && parsed_options.condition == SetCondition::Always
+                        && parsed_options.comparison.is_none_or(|(old, _)| old == *new)
+                };
+                parsed_options.comparison = Some(
+                    Comparison::from_option(option)
+                        .filter(is_allowed)
+                        .zip(options.next())
+                        .ok_or(CommandError::SYNTAX)?,
+                );
+            }
         }
     }
     if let Some((format, argument)) = time_option {
-        parsed_options.expiry = ExpiryChange::At(parse_expiry_time(argument, format, now, "set")?);
+        parsed_options.expiry = ExpiryChange::At(parse_expiry_time(argument, format, now, command)?);
     }
     Ok(parsed_options)
 }
@@ -210,13 +233,13 @@ fn parse_expire_condition<'a>(
 }
 
 /// Converts `time_value` to milliseconds since the Unix epoch; `None` on overflow.
-fn to_unix_millis(time_value: i64, format: TimeFormat, now: UnixMillis) -> Option<i64> {
+pub(crate) fn to_unix_millis(time_value: i64, format: TimeFormat, now: UnixMillis) -> Option<i64> {
     let millis = if format.is_seconds { time_value.checked_mul(1_000)? } else { time_value };
     let start = if format.is_relative { i64::try_from(now.0).ok()? } else { 0 };
     millis.checked_add(start)
 }
 
-fn invalid_expire_time(command: &'static str) -> CommandError {
+pub(crate) fn invalid_expire_time(command: &'static str) -> CommandError {
     text_error(format!("ERR invalid expire time in '{command}' command"))
 }
 
@@ -292,19 +315,17 @@ pub struct ScanOptions<'a> {
     pub type_name: Option<&'a [u8]>,
 }
 
-/// Parses the cursor of `SCAN` like C's `strtoul`: an empty string is 0, and -1 is `u64::MAX`.
+/// Parses the cursor of `SCAN` as Redis does, with optional leading spaces and a sign.
 pub fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
     // Redis parses a C string, which ends at the first NUL.
-    let (is_negative, digits) = match argument.split(|byte| *byte == 0).next().unwrap_or_default() {
-        [] => return Ok(0),
-        [b'-', digits @ ..] => (true, digits),
-        [b'+', digits @ ..] => (false, digits),
-        digits => (false, digits),
-    };
-    let digits_only = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
-    let text = std::str::from_utf8(digits).ok().filter(|_| digits_only).ok_or(BAD_CURSOR)?;
-    let cursor: u64 = text.parse().map_err(|_| BAD_CURSOR)?;
-    Ok(if is_negative { cursor.wrapping_neg() } else { cursor })
+    let argument = argument.split(|byte| *byte == 0).next().unwrap_or_default();
+    match argument.trim_ascii_start() {
+        // `strtoull` negates the negative numbers that Redis's own parser has not recognized.
+        [b'-', digits @ ..] if parse_i64(argument).is_err() && !digits.starts_with(b"+") => {
+            crate::args::parse_text(digits).map(u64::wrapping_neg).ok_or(BAD_CURSOR)
+        }
+        digits => crate::args::parse_text(digits).ok_or(BAD_CURSOR),
+    }
 }
 
 /// Parses the options of `SCAN`, which follow the cursor.
@@ -323,6 +344,21 @@ pub fn parse_scan<'a>(mut options: impl Iterator<Item = &'a [u8]>) -> Result<Sca
         }
     }
     Ok(parsed_options)
+}
+
+/// A condition on the current value of a string.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Comparison {
+    pub(crate) expects_equal: bool,
+    /// Whether the operand is a `DIGEST` instead of a value.
+    pub(crate) is_by_digest: bool,
+}
+
+impl Comparison {
+    pub(crate) fn from_option(option: &[u8]) -> Option<Comparison> {
+        let index = ["ifeq", "ifne", "ifdeq", "ifdne"].iter().position(|name| is_keyword(option, name))?;
+        Some(Comparison { expects_equal: index % 2 == 0, is_by_digest: index >= 2 })
+    }
 }
 
 #[cfg(test)]

@@ -30,7 +30,10 @@ pub(crate) fn sample_reply(
 ) -> CommandResult {
     let Some((count, options)) = args.split_first() else {
         key.check_kind(kind)?;
-        return Ok(key.random_element(kind).map_or(Reply::Null, |element| Reply::bulk(element.name())));
+        return key.compute_reply(|key| {
+            let element = key.random_element(kind).and_then(|element| replace_if_expired(key, element));
+            Ok(QueryReply::Whole(element.map_or(Reply::Null, |element| Reply::bulk(element.name()))))
+        });
     };
     let count = parse_negatable_i64(count)?;
     let sample_size = count.unsigned_abs();
@@ -52,7 +55,16 @@ pub(crate) fn sample_reply(
     };
     key.compute_reply(|key| {
         let sample = match usize::try_from(count) {
-            Ok(count) => sample_distinct(key, kind, count),
+            Ok(count) => match sample_distinct(key, kind, count) {
+                sample
+                    if key.has_expiring_fields()
+                        && sample.clone().any(|field| field.is_expired(key.now())) =>
+                {
+                    let fields = key.scan_visible(kind);
+                    select(key, fields, count)
+                }
+                sample => sample,
+            },
             Err(_) => sample_with_replacement(key, kind, sample_size, bytes_of)?,
         };
         Ok(QueryReply::of(RangeReply::new(sample, format), key.is_paged()))
@@ -64,21 +76,14 @@ pub(crate) fn sample_reply(
 pub(crate) fn sample_distinct(key: &mut KeyView, kind: ElementKind, count: usize) -> ElementScan {
     let (length, space) = (key.len(kind), key.spill_space());
     if count >= length {
-        return key.scan_all(kind);
+        return if kind == ElementKind::Hash { key.scan_visible(kind) } else { key.scan_all(kind) };
     }
     if count == 1 {
         return ElementScan::spool(&space, key.random_element(kind));
     }
     if count > INDEXES_MAX.min(length / 2) {
         // Selection sampling (Knuth, The Art of Computer Programming, volume 2, algorithm 3.4.2 S).
-        let mut missing = count;
-        let sample = key.scan_all(kind).zip((1..=length).rev()).filter_map(|(element, remaining)| {
-            (key.random_below(remaining) < missing).then(|| {
-                missing -= 1;
-                element
-            })
-        });
-        return ElementScan::spool(&space, sample);
+        return select(key, key.scan_all(kind), count);
     }
     // Floyd's sampling algorithm (Bentley, Programming Pearls 1987).
     let mut indexes = BTreeSet::new();
@@ -100,22 +105,49 @@ fn sample_with_replacement(
     sample_size: u64,
     bytes_of: impl Fn(&Element) -> usize,
 ) -> Result<ElementScan, CommandError> {
-    if key.len(kind) == 0 {
-        return Ok(key.scan_all(kind));
-    }
+    let Some(mut last_unexpired) = key.scan_all(kind).find(|element| !element.is_expired(key.now())) else {
+        return Ok(Vec::new().into());
+    };
     let overhead_bytes = sample_size.saturating_mul(size_of::<Element>() as u64);
     let mut remaining_bytes =
         (REPEATED_REPLY_BYTES_MAX as u64).checked_sub(overhead_bytes).ok_or(OUT_OF_RANGE)?;
     let space = key.spill_space();
     let sample = (0..sample_size).map_while(|_| {
         let index = key.random_below(key.len(kind));
-        let element = key.scan(kind, index..index + 1).next()?;
+        let drawn = key.scan(kind, index..index + 1).next()?;
+        if !drawn.is_expired(key.now()) {
+            last_unexpired = drawn;
+        }
+        let element = last_unexpired.clone();
         remaining_bytes = remaining_bytes.checked_sub(bytes_of(&element) as u64)?;
         Some(element)
     });
     Some(ElementScan::spool(&space, sample))
         .filter(|sample| sample.len() as u64 == sample_size)
         .ok_or(OUT_OF_RANGE)
+}
+
+/// Chooses `missing` of `elements` in one pass, by selection sampling (Knuth, algorithm S).
+fn select(key: &mut KeyView, elements: ElementScan, mut missing: usize) -> ElementScan {
+    let space = key.spill_space();
+    let sample = (1..=elements.len()).rev().zip(elements).filter_map(|(remaining, element)| {
+        (key.random_below(remaining) < missing).then(|| {
+            missing -= 1;
+            element
+        })
+    });
+    ElementScan::spool(&space, sample)
+}
+
+/// `element`, or the next unexpired field if it has expired. Such fields are deleted promptly, so the bias is brief.
+fn replace_if_expired(key: &KeyView, element: Element) -> Option<Element> {
+    if !element.is_expired(key.now()) {
+        return Some(element);
+    }
+    let (kind, index) = (element.id.kind, key.index_of(element.id));
+    key.scan(kind, index..usize::MAX)
+        .chain(key.scan(kind, 0..index))
+        .find(|field| !field.is_expired(key.now()))
 }
 
 #[cfg(test)]

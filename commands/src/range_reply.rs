@@ -30,7 +30,7 @@ impl LongReply {
             _ if !has_deferred_part(&reply) => reply.into(),
             Reply::Array(items) => {
                 LongReply::sequence(items.into_iter().map(assemble).collect(), |writer, len| {
-                    writer.array(len)
+                    writer.array(len);
                 })
             }
             Reply::ByKey(pairs) => {

@@ -2,7 +2,7 @@
 //! `COPY`, `SORT … STORE` and similar commands. Clients cannot call it directly.
 
 use gyre_protocol::Reply;
-use gyre_storage::{ElementKind, UnixMillis};
+use gyre_storage::{Element, ElementId, ElementKind, UnixMillis, Version};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::collection::CollectionCommand;
@@ -13,7 +13,7 @@ use crate::key_view::{End, KeyView};
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
 use crate::operation::{BulkWrite, Rmw, limits};
-use crate::stream;
+
 use crate::value::write_in_db;
 
 pub(crate) const REPLACE: CollectionCommand =
@@ -36,14 +36,15 @@ pub fn replace_args(
     let condition = if only_if_absent { "nx" } else { "" };
     let expiry = expiry.map_or(String::new(), |expires_at| expires_at.0.to_string());
     let leading_args = [condition.into(), expiry.into_bytes(), vec![collection.kind as u8]];
-    let elements = collection.elements.flat_map(|element| match collection.kind {
-        ElementKind::Stream => stream::pack_element(&element).into(),
-        _ => [element.name().to_vec(), element.value().to_vec()],
+    let elements = collection.elements.flat_map(|element| {
+        let mut id = Vec::new();
+        element.id.put(&mut id);
+        [id, element.content().to_vec()]
     });
     leading_args.into_iter().chain(elements).collect()
 }
 
-/// `gyre.replace key condition expiry kind [name value …]`, as built by [`replace_args`]. `condition` is `nx`
+/// `gyre.replace key condition expiry kind [id content …]`, as built by [`replace_args`]. `condition` is `nx`
 /// or empty, `expiry` is a Unix time in milliseconds or empty, and `kind` is the one-byte code of an
 /// [`ElementKind`].
 ///
@@ -62,13 +63,17 @@ fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.remove_scanned(
         ElementKind::TYPES.map(|kind| key.elements().scan_collection(kind)).into_iter().flatten(),
     )?;
-    for pair in elements.chunks(2) {
-        if let &[name, value] = pair {
-            match kind {
-                ElementKind::List => key.push(End::Right, value),
-                ElementKind::Stream => stream::unpack_element(key, name, value),
-                _ => drop(key.put(kind, name, value)),
+    for [id, content] in elements.as_chunks().0 {
+        match ElementId::decode_all(id).next() {
+            Some(id) if kind == ElementKind::List => Element::from_row(id, Version::ZERO, content)
+                .into_iter()
+                .for_each(|element| key.push(End::Right, element.value())),
+            Some(id)
+                if id.kind == kind || (kind, id.kind) == (ElementKind::Stream, ElementKind::StreamEntry) =>
+            {
+                key.put_content(id, content);
             }
+            _ => {}
         }
     }
     let expires_at =

@@ -8,10 +8,11 @@ use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{is_keyword, parse_i64};
-use crate::error::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult, text_error};
 use crate::glob::Matcher;
 use crate::key_view::KeyView;
 use crate::options::parse_cursor;
+use crate::order;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -19,7 +20,7 @@ use crate::spec::{CommandSpec, Group, Handler};
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Hash.command("hscan", -3, Handler::Collection(hscan))
         .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
-        .arguments("key cursor:integer [MATCH pattern] [COUNT count:integer]").since("2.8.0")
+        .arguments("key cursor:integer [MATCH pattern] [COUNT count:integer] [NOVALUES]").since("2.8.0")
         .complexity("O(log N + M) per call, for M fields examined and a hash of N fields")
         .summary("Page through a hash with a cursor; a field that exists during the whole scan appears exactly once"),
     Group::Set.command("sscan", -3, Handler::Collection(sscan))
@@ -29,7 +30,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Page through a set with a cursor; a member that exists during the whole scan appears exactly once"),
     Group::SortedSet.command("zscan", -3, Handler::Collection(zscan))
         .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
-        .arguments("key cursor:integer [MATCH pattern] [COUNT count:integer]").since("2.8.0")
+        .arguments("key cursor:integer [MATCH pattern] [COUNT count:integer] [NOSCORES]").since("2.8.0")
         .complexity("O(log N + M) per call, for M members examined and a sorted set of N members")
         .summary("Page through a sorted set with a cursor; a member that exists during the whole scan appears exactly once"),
 ];
@@ -71,25 +72,34 @@ fn scan(
     key.check_kind(kind)?;
     let length = key.len(kind);
     // Redis does not parse the options if the key does not exist.
-    let options = if length == 0 { ElementScanOptions::DEFAULT } else { ElementScanOptions::parse(options)? };
-    let (start_index, count) = if length <= SINGLE_CALL_LEN_MAX {
-        (0, SINGLE_CALL_LEN_MAX)
+    let options =
+        if length == 0 { ElementScanOptions::DEFAULT } else { ElementScanOptions::parse(options, kind)? };
+    let (elements, count) = if length <= SINGLE_CALL_LEN_MAX {
+        (order::scan(key.elements(), kind), length)
     } else {
         let start_id = u128::from(cursor).checked_mul(1 << CURSOR_SHIFT);
-        (start_id.map_or(length, |start_id| key.index_of(ElementId { kind, raw: start_id })), options.count)
+        (
+            key.scan(
+                kind,
+                start_id.map_or(length, |start_id| key.index_of(ElementId { kind, raw: start_id }))..length,
+            ),
+            options.count,
+        )
     };
-    let (mut elements, mut reply_items) = (key.iter(kind, start_index).peekable(), Vec::new());
+    let (mut elements, mut reply_items) = (elements.peekable(), Vec::new());
     let (mut examined_count, mut last_cursor) = (0, 0);
     while let Some(element) =
         elements.next_if(|next| examined_count < count || cursor_of(next) == last_cursor)
     {
-        (examined_count, last_cursor) = (examined_count + 1, cursor_of(element));
-        if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name())) {
+        (examined_count, last_cursor) = (examined_count + 1, cursor_of(&element));
+        if !element.is_expired(key.now())
+            && options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name()))
+        {
             reply_items.push(Reply::bulk(element.name()));
-            reply_items.extend(value_of(element).map(Reply::Bulk));
+            reply_items.extend(options.has_values.then(|| value_of(&element)).flatten().map(Reply::Bulk));
         }
     }
-    let next = elements.peek().map_or(0, |next| cursor_of(next));
+    let next = elements.peek().map_or(0, cursor_of);
     Ok(Reply::Array(vec![Reply::Bulk(next.to_string().into_bytes()), Reply::Array(reply_items)]))
 }
 
@@ -101,17 +111,29 @@ struct ElementScanOptions<'a> {
     pattern: Option<Matcher<'a>>,
     /// `COUNT`: the number of elements to examine, including those that do not match `pattern`.
     count: usize,
+    has_values: bool,
 }
 
 impl<'a> ElementScanOptions<'a> {
-    const DEFAULT: ElementScanOptions<'static> = ElementScanOptions { pattern: None, count: 10 };
+    const DEFAULT: ElementScanOptions<'static> =
+        ElementScanOptions { pattern: None, count: 10, has_values: true };
 
-    fn parse(args: &[&'a [u8]]) -> Result<ElementScanOptions<'a>, CommandError> {
+    fn parse(mut args: &[&'a [u8]], kind: ElementKind) -> Result<ElementScanOptions<'a>, CommandError> {
         let (mut options, mut pattern_text) = (ElementScanOptions::DEFAULT, None);
-        for pair in args.chunks(2) {
-            match pair {
-                [name, pattern] if is_keyword(name, "match") => pattern_text = Some(*pattern),
-                [name, count] if is_keyword(name, "count") => {
+        while let Some(name) = args.split_off_first() {
+            let flags =
+                [("NOVALUES", ElementKind::Hash, "HSCAN"), ("NOSCORES", ElementKind::SortedSet, "ZSCAN")];
+            if let Some((flag, flag_kind, command)) = flags.into_iter().find(|flag| is_keyword(name, flag.0))
+            {
+                if kind != flag_kind {
+                    return Err(text_error(format!("ERR {flag} option can only be used in {command}")));
+                }
+                options.has_values = false;
+                continue;
+            }
+            match args.split_off_first() {
+                Some(pattern) if is_keyword(name, "match") => pattern_text = Some(*pattern),
+                Some(count) if is_keyword(name, "count") => {
                     let count = usize::try_from(parse_i64(count)?).ok().filter(|count| *count > 0);
                     options.count = count.ok_or(CommandError::SYNTAX)?;
                 }
@@ -139,10 +161,10 @@ mod tests {
             hscan key x                    = ERR invalid cursor
             hscan key -                    = ERR invalid cursor
             hscan key 18446744073709551616 = ERR invalid cursor
-            zscan key '' count             = [0 []]
+            zscan key '' count             = ERR invalid cursor
             hset key abc 1                 = 1
             hscan key 0                    = [0 [abc 1]]
-            hscan key -1 count 5 MATCH abc = [0 [abc 1]]
+            hscan key +1 count 5 MATCH abc = [0 [abc 1]]
             hscan key 7 match x            = [0 []]
             hscan key 0 match              = ERR syntax error
             hscan key 0 count 0            = ERR syntax error

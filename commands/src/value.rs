@@ -43,6 +43,8 @@ pub fn type_name(kind: Option<ElementKind>) -> &'static str {
         Some(ElementKind::SortedSet) => "zset",
         Some(ElementKind::List) => "list",
         Some(ElementKind::Stream | ElementKind::StreamEntry) => "stream",
+        Some(ElementKind::Json) => "ReJSON-RL",
+        Some(ElementKind::Bloom) => "MBbloom--",
         Some(ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch) | None => "string",
     }
 }

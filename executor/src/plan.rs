@@ -38,6 +38,7 @@ impl<'a> ExecutionPlan<'a> {
         Ok(match command.handler {
             Handler::Key(operation) if !has_events => match operation(args, env)? {
                 KeyOp::Rmw { rmw, .. } if conditionally_resets_counter(&rmw) => ExecutionPlan::Transaction,
+                KeyOp::Update(_) => ExecutionPlan::Transaction,
                 operation => ExecutionPlan::Operation(operation),
             },
             Handler::EachKey(operation) if !has_events && args.len() == 2 => {
@@ -75,7 +76,10 @@ pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: Notific
     let is_blocking_write = command.flags.contains(Flags::BLOCKING) && command.flags.contains(Flags::WRITE);
     command.runs_script()
         || command.has(Traits::MULTI_STEP)
-        || command.is_data_command() && !is_blocking_write && command.keys(args).nth(1).is_some()
+        || command.is_data_command()
+            && !is_blocking_write
+            && !command.has(Traits::EXTERNAL)
+            && command.keys(args).nth(1).is_some()
         || command.enabled_events(enabled).is_some() && !command.flags.contains(Flags::NO_MULTI)
 }
 

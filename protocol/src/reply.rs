@@ -54,6 +54,8 @@ pub enum Reply {
     ByKey(Vec<(Reply, Reply)>),
     /// A preformatted decimal number, such as a longitude: a bulk string in RESP2, and a double in RESP3.
     Decimal(Vec<u8>),
+    /// The reply in RESP2, and the reply in RESP3, for a command whose replies differ in structure.
+    ByProtocol(Box<[Reply; 2]>),
     /// Stands for a reply that may not fit in memory. The server fetches that reply in pieces from a cursor on `node`,
     /// and never writes this placeholder.
     Deferred {
@@ -108,6 +110,7 @@ impl Reply {
             + match self {
                 Self::Simple(text) | Self::Error(text) => text.len(),
                 Self::BigNumber(digits) => digits.len(),
+                Self::ByProtocol(replies) => replies.iter().map(Self::memory_bytes).sum(),
                 Self::Bulk(bytes)
                 | Self::Raw(bytes)
                 | Self::Decimal(bytes)
@@ -132,6 +135,10 @@ impl Reply {
     pub fn write(&self, writer: &mut Writer<'_>) {
         match self {
             Self::Ok => writer.ok(),
+            Self::ByProtocol(replies) => {
+                let [two, three] = &**replies;
+                if writer.resp() == Resp::Two { two } else { three }.write(writer);
+            }
             Self::Simple(text) => writer.simple(text),
             Self::Error(text) => writer.error(text),
             Self::Integer(value) => writer.integer(*value),

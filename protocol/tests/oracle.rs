@@ -70,6 +70,7 @@ fn resp2_frame(reply: &Reply) -> Frame2 {
                 |(key, value): &(Reply, Reply)| Frame2::Array(vec![resp2_frame(key), resp2_frame(value)]);
             Frame2::Array(pairs.iter().map(pair).collect())
         }
+        Reply::ByProtocol(replies) => replies.first().map_or_else(|| unreachable!(), resp2_frame),
         Reply::Decimal(digits) => Frame2::BulkString(digits.clone()),
         other => panic!("the tests never generate {other:?}"),
     }
@@ -106,6 +107,7 @@ fn resp3_frame(reply: &Reply) -> Frame3 {
             };
             Frame3::Array { data: pairs.iter().map(pair).collect(), attributes }
         }
+        Reply::ByProtocol(replies) => replies.last().map_or_else(|| unreachable!(), resp3_frame),
         Reply::Decimal(digits) => {
             let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
             Frame3::Double { data: number.unwrap_or(f64::NAN), attributes }

@@ -2,32 +2,14 @@
 //! after another. Every version of Redis can read these encodings, and converts small collections to its own
 //! compact encodings (such as listpacks) on load.
 
-use crate::{Value, stream};
+use crate::primitives::{put_length, put_string};
+use crate::{ExpiringField, Value, modules, stream};
 
 /// The RDB version number in the files and payloads that this crate writes. Redis 5 writes the same number.
 /// Redis rejects only RDB versions that are newer than its own, so Redis 5 and later accept this version.
 pub(crate) const VERSION: u16 = 9;
-
-/// Appends a number in RDB's length encoding, which takes 1, 2, 5 or 9 bytes.
-pub(crate) fn put_length(out: &mut Vec<u8>, length: u64) {
-    match (u8::try_from(length), u16::try_from(length), u32::try_from(length)) {
-        (Ok(length @ 0..=0x3f), ..) => out.push(length),
-        (_, Ok(length @ 0..=0x3fff), _) => out.extend_from_slice(&(length | 0x4000).to_be_bytes()),
-        (.., Ok(length)) => {
-            out.push(0x80);
-            out.extend_from_slice(&length.to_be_bytes());
-        }
-        _ => {
-            out.push(0x81);
-            out.extend_from_slice(&length.to_be_bytes());
-        }
-    }
-}
-
-pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
-    put_length(out, string.len() as u64);
-    out.extend_from_slice(string);
-}
+/// Redis's type code for a hash with field expiry.
+pub const EXPIRING_HASH: u8 = 24;
 
 /// Appends the RDB type code of `value`, followed by the encoded value.
 pub(crate) fn put_value(out: &mut Vec<u8>, value: &Value) {
@@ -45,6 +27,8 @@ pub(crate) fn item_count(value: &Value) -> usize {
         Value::List(elements) | Value::Set(elements) => elements.len(),
         Value::SortedSet(members) => members.len(),
         Value::Hash(fields) => fields.len(),
+        Value::ExpiringHash(fields) => fields.len(),
+        Value::Json(_) | Value::Bloom(_) => 1,
         Value::Stream(stream) => stream::split_into_nodes(&stream.entries).len(),
     }
 }
@@ -58,7 +42,15 @@ pub(crate) fn put_header(out: &mut Vec<u8>, value: &Value, item_count: usize) {
         Value::Hash(_) => 4,
         Value::SortedSet(_) => 5,
         Value::Stream(_) => 19,
+        Value::Json(_) | Value::Bloom(_) => 7,
+        Value::ExpiringHash(_) => EXPIRING_HASH,
     });
+    match value {
+        Value::Json(_) | Value::Bloom(_) => return,
+        // The time from which the expiry times are counted.
+        Value::ExpiringHash(_) => out.extend(0u64.to_le_bytes()),
+        _ => {}
+    }
     put_length(out, item_count as u64);
 }
 
@@ -80,6 +72,27 @@ pub(crate) fn put_items(out: &mut Vec<u8>, value: &Value) {
                 put_string(out, value);
             }
         }
+        Value::ExpiringHash(fields) => {
+            for (name, value, expiry_ms) in fields {
+                put_length(out, expiry_ms.map_or(0, |ms| ms.saturating_add(1)));
+                put_string(out, name);
+                put_string(out, value);
+            }
+        }
+        Value::Json(text) => modules::put_json(out, text),
+        Value::Bloom(filter) => modules::put_bloom_filter(out, filter),
         Value::Stream(stream) => stream::put_nodes(out, &stream.entries),
     }
+}
+
+/// The type code and the encoding that Valkey has for a hash with field expiry.
+pub(crate) fn valkey_hash(fields: &[ExpiringField]) -> Vec<u8> {
+    let mut out = vec![22];
+    put_length(&mut out, fields.len() as u64);
+    for (name, value, expiry_ms) in fields {
+        put_string(&mut out, name);
+        put_string(&mut out, value);
+        out.extend(expiry_ms.unwrap_or(u64::MAX).to_le_bytes());
+    }
+    out
 }

@@ -7,6 +7,8 @@ use std::io::{self, Read, Write};
 use crc::{Digest, Table};
 
 use crate::encode::{self, VERSION};
+use crate::payload::FUNCTION;
+use crate::primitives;
 use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
 use crate::{Error, Unsupported, Value, payload};
@@ -16,7 +18,6 @@ const CHECKSUM_VERSION_MIN: u32 = 5;
 
 // The opcodes. Each one identifies a kind of item that does not hold a key.
 const SLOT_INFO: u8 = 244;
-const FUNCTION: u8 = 245;
 const MODULE_AUX: u8 = 247;
 const LRU_IDLE_TIME: u8 = 248;
 const LFU_FREQUENCY: u8 = 249;
@@ -98,7 +99,7 @@ impl<R: Read> RdbReader<R> {
                 AUX => drop((source.string()?, source.string()?)),
                 LFU_FREQUENCY => drop(source.byte()?),
                 LRU_IDLE_TIME => drop(source.length()?),
-                MODULE_AUX => drop(value::skip_module(source)?),
+                MODULE_AUX => source.length().and_then(|_| crate::modules::skip_items(source))?,
                 SLOT_INFO => drop((source.length()?, source.length()?, source.length()?)),
                 FUNCTION => return Ok(Some(FileItem::Library(source.string()?))),
                 type_code => {
@@ -141,13 +142,16 @@ pub struct RdbWriter<W> {
     output: W,
     checksum: Digest<'static, u64, Table<16>>,
     db: Option<u64>,
+    dialect: Dialect,
 }
 
 impl<W: Write> RdbWriter<W> {
     /// Writes the file header to `output`, which should be buffered.
-    pub fn new(output: W) -> io::Result<RdbWriter<W>> {
-        let mut writer = RdbWriter { output, checksum: CHECKSUM.digest(), db: None };
-        writer.put(format!("REDIS{VERSION:04}").as_bytes())?;
+    pub fn new(output: W, dialect: Dialect) -> io::Result<RdbWriter<W>> {
+        let mut writer = RdbWriter { output, checksum: CHECKSUM.digest(), db: None, dialect };
+        let magic =
+            if dialect == Dialect::Valkey { "VALKEY080".into() } else { format!("REDIS{VERSION:04}") };
+        writer.put(magic.as_bytes())?;
         Ok(writer)
     }
 
@@ -159,7 +163,7 @@ impl<W: Write> RdbWriter<W> {
     /// Adds a function library.
     pub fn add_library(&mut self, source: &[u8]) -> io::Result<()> {
         let mut bytes = vec![FUNCTION];
-        encode::put_string(&mut bytes, source);
+        primitives::put_string(&mut bytes, source);
         self.put(&bytes)
     }
 
@@ -175,12 +179,20 @@ impl<W: Write> RdbWriter<W> {
         expiry_ms: Option<u64>,
         dump_payload: &[u8],
     ) -> Result<(), Error> {
-        let (content, _) = payload::verify_and_split(dump_payload)?;
+        let converted;
+        let (mut content, _) = payload::verify_and_split(dump_payload)?;
+        if self.dialect == Dialect::Valkey
+            && content.first() == Some(&encode::EXPIRING_HASH)
+            && let Value::ExpiringHash(fields) = payload::restore(dump_payload, u64::MAX)?
+        {
+            converted = encode::valkey_hash(&fields);
+            content = &converted;
+        }
         let (type_code, value) = content.split_first().ok_or(Error::Truncated)?;
         let mut header = Vec::new();
         if self.db != Some(db) {
             header.push(SELECT_DB);
-            encode::put_length(&mut header, db);
+            primitives::put_length(&mut header, db);
             self.db = Some(db);
         }
         if let Some(expiry_ms) = expiry_ms {
@@ -188,7 +200,7 @@ impl<W: Write> RdbWriter<W> {
             header.extend_from_slice(&expiry_ms.to_le_bytes());
         }
         header.push(*type_code);
-        encode::put_string(&mut header, key);
+        primitives::put_string(&mut header, key);
         self.put(&header)?;
         Ok(self.put(value)?)
     }

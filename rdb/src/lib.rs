@@ -13,8 +13,10 @@ mod encode;
 mod error;
 mod file;
 mod lzf;
+mod modules;
 mod packed;
 mod payload;
+mod primitives;
 mod source;
 mod stream;
 #[cfg(test)]
@@ -22,10 +24,13 @@ mod tests;
 mod value;
 
 pub use aof::AofReader;
+pub use encode::EXPIRING_HASH;
 pub use error::{Error, Unsupported};
 pub use file::{DumpEntry, FileItem, RdbReader, RdbWriter};
-pub use payload::{PayloadWriter, dump, restore, restore_in_parts};
+pub use modules::{BloomFilter, BloomLayer};
+pub use payload::{PayloadWriter, dump, dump_libraries, restore, restore_in_parts, restore_libraries};
 pub use stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamEntry, StreamValue};
+pub use value::Dialect;
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,12 +43,27 @@ pub enum Value {
     /// Fields with their values.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
     Stream(StreamValue),
+    /// A hash in which fields may have an expiry.
+    ExpiringHash(Vec<ExpiringField>),
+    /// The text of a JSON document.
+    Json(Vec<u8>),
+    Bloom(BloomFilter),
 }
+
+/// A hash field's name, value and expiry time in Unix milliseconds.
+pub type ExpiringField = (Vec<u8>, Vec<u8>, Option<u64>);
 
 /// Receives elements of a collection while the rest is being decoded. Without one, a value is decoded whole.
 type PartSink<'a> = Option<&'a mut dyn FnMut(Value)>;
 
 impl Value {
+    /// Replaces the expiry time of each hash field that has one.
+    pub fn map_field_expiries(&mut self, map: impl Fn(u64) -> u64) {
+        if let Value::ExpiringHash(fields) = self {
+            fields.iter_mut().for_each(|(.., expiry_ms)| *expiry_ms = expiry_ms.map(&map));
+        }
+    }
+
     /// Whether this is an empty collection, which Redis does not allow as a key's value. Returns `false` for
     /// a stream, because Redis does allow empty streams.
     pub fn is_empty_collection(&self) -> bool {
@@ -51,7 +71,8 @@ impl Value {
             Value::List(elements) | Value::Set(elements) => elements.is_empty(),
             Value::SortedSet(members) => members.is_empty(),
             Value::Hash(fields) => fields.is_empty(),
-            Value::String(_) | Value::Stream(_) => false,
+            Value::ExpiringHash(fields) => fields.is_empty(),
+            Value::String(_) | Value::Stream(_) | Value::Json(_) | Value::Bloom(_) => false,
         }
     }
 }

@@ -4,6 +4,7 @@
 use crc::{Digest, Table};
 
 use crate::encode::{self, VERSION};
+use crate::primitives;
 use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
 use crate::{Error, PartSink, Value, stream};
@@ -15,6 +16,36 @@ const VALKEY_VERSION_MIN: u16 = 80;
 pub fn dump(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode::put_value(&mut bytes, value);
+    seal(bytes)
+}
+
+/// The opcode that precedes a function library.
+pub(crate) const FUNCTION: u8 = 245;
+
+/// The reply to `FUNCTION DUMP` for libraries with the source code `sources`.
+pub fn dump_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for source in sources {
+        bytes.push(FUNCTION);
+        primitives::put_string(&mut bytes, source);
+    }
+    seal(bytes)
+}
+
+/// The inverse of [`dump_libraries`]. Fails if the libraries exceed `bytes_max` in total.
+pub fn restore_libraries(payload: &[u8], bytes_max: u64) -> Result<Vec<Vec<u8>>, Error> {
+    let (mut source, mut sources) = (Source::new(verify_and_split(payload)?.0, bytes_max), Vec::new());
+    while let Ok(opcode) = source.byte() {
+        if opcode != FUNCTION {
+            return Err(Error::Malformed("an item is not a function library"));
+        }
+        sources.push(source.string()?);
+    }
+    Ok(sources)
+}
+
+/// Appends the version and the checksum.
+fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend_from_slice(&VERSION.to_le_bytes());
     let checksum = CHECKSUM.checksum(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());

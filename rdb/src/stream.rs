@@ -16,7 +16,7 @@ use std::io::Read;
 
 use crate::packed::{Encoding, ListpackBuilder, PackedElement, PackedReader};
 use crate::source::Source;
-use crate::{Error, encode};
+use crate::{Error, primitives};
 use crate::{PartSink, Value};
 
 const DELETED: i64 = 1;
@@ -270,16 +270,16 @@ fn read_group<R: Read>(source: &mut Source<R>, version: EncodingVersion) -> Resu
 
 fn put_id(out: &mut Vec<u8>, id: u128) {
     let (ms, sequence) = split_id(id);
-    encode::put_length(out, ms);
-    encode::put_length(out, sequence);
+    primitives::put_length(out, ms);
+    primitives::put_length(out, sequence);
 }
 
 /// Appends the nodes that hold `entries`.
 pub(crate) fn put_nodes(out: &mut Vec<u8>, entries: &[StreamEntry]) {
     for node in split_into_nodes(entries) {
         let Some(first) = node.first() else { continue };
-        encode::put_string(out, &first.id.to_be_bytes());
-        encode::put_string(out, &encode_node(first, node));
+        primitives::put_string(out, &first.id.to_be_bytes());
+        primitives::put_string(out, &encode_node(first, node));
     }
 }
 
@@ -290,12 +290,12 @@ pub(crate) fn put_metadata(
     entry_count: usize,
     first_id: Option<u128>,
 ) {
-    encode::put_length(out, entry_count as u64);
+    primitives::put_length(out, entry_count as u64);
     put_id(out, stream.last_id);
     put_id(out, first_id.unwrap_or(0));
     put_id(out, stream.max_deleted_id);
-    encode::put_length(out, stream.entries_added);
-    encode::put_length(out, stream.groups.len() as u64);
+    primitives::put_length(out, stream.entries_added);
+    primitives::put_length(out, stream.groups.len() as u64);
     stream.groups.iter().for_each(|group| write_group(out, group));
 }
 
@@ -348,24 +348,24 @@ fn encode_node(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
 }
 
 fn write_group(out: &mut Vec<u8>, group: &ConsumerGroup) {
-    encode::put_string(out, &group.name);
+    primitives::put_string(out, &group.name);
     put_id(out, group.last_id);
-    encode::put_length(out, group.entries_read.unwrap_or(u64::MAX));
-    encode::put_length(out, group.pending.len() as u64);
+    primitives::put_length(out, group.entries_read.unwrap_or(u64::MAX));
+    primitives::put_length(out, group.pending.len() as u64);
     for pending in &group.pending {
         out.extend_from_slice(&pending.id.to_be_bytes());
         out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
-        encode::put_length(out, pending.delivery_count);
+        primitives::put_length(out, pending.delivery_count);
     }
     let mut pending_ids_by_consumer: Vec<Vec<u128>> = vec![Vec::new(); group.consumers.len()];
     for pending in &group.pending {
         pending_ids_by_consumer.get_mut(pending.consumer).into_iter().for_each(|ids| ids.push(pending.id));
     }
-    encode::put_length(out, group.consumers.len() as u64);
+    primitives::put_length(out, group.consumers.len() as u64);
     for (consumer, ids) in group.consumers.iter().zip(pending_ids_by_consumer) {
-        encode::put_string(out, &consumer.name);
+        primitives::put_string(out, &consumer.name);
         out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-        encode::put_length(out, ids.len() as u64);
+        primitives::put_length(out, ids.len() as u64);
         ids.iter().for_each(|id| out.extend_from_slice(&id.to_be_bytes()));
     }
 }

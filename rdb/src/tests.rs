@@ -148,7 +148,7 @@ fn function_libraries_are_read() {
 #[test]
 fn files_round_trip_through_the_writer() {
     for (name, file) in FILES {
-        let mut writer = RdbWriter::new(Vec::new()).unwrap();
+        let mut writer = RdbWriter::new(Vec::new(), crate::Dialect::Redis).unwrap();
         let items: Vec<FileItem> =
             RdbReader::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap).collect();
         for item in &items {
@@ -206,12 +206,12 @@ fn corrupt_files_are_rejected() {
 
 #[test]
 fn unsupported_values_are_reported_and_skipped() {
-    // Build a file that starts with a module value. `module_id` encodes the name "ReJSON-RL" and
+    // Build a file that starts with a module value. `module_id` encodes the name "TSDB-TYPE" and
     // version 3.
     let letters = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let position = |letter: &u8| letters.iter().position(|candidate| candidate == letter).unwrap() as u64;
     let module_id =
-        b"ReJSON-RL".iter().fold(0, |module_id, letter| module_id << 6 | position(letter)) << 10 | 3;
+        b"TSDB-TYPE".iter().fold(0, |module_id, letter| module_id << 6 | position(letter)) << 10 | 3;
     let mut file = b"REDIS0012\x07\x01a\x81".to_vec();
     file.extend_from_slice(&module_id.to_be_bytes());
     file.extend_from_slice(b"\x05\x03{}!\x02\x05\x04\0\0\0\0\0\0\0\0\x00");
@@ -224,10 +224,13 @@ fn unsupported_values_are_reported_and_skipped() {
         FileItem::Entry(entry) => entry.value.map_err(|unsupported| unsupported.to_string()),
         FileItem::Library(_) => panic!("unexpected library"),
     });
-    let hash = Value::Hash(vec![(b"f".to_vec(), b"v".to_vec())]);
-    let expected =
-        [Err("a value of the module ReJSON-RL".into()), Err("a hash with per-field expiry".into()), Ok(hash)];
-    assert!(values.eq(expected));
+    let hash = Value::ExpiringHash(vec![(b"f".to_vec(), b"v".to_vec(), None)]);
+    let expected = [
+        Err("a value of the module TSDB-TYPE".into()),
+        Ok(Value::ExpiringHash(vec![(b"f".to_vec(), b"v".to_vec(), Some(6))])),
+        Ok(hash),
+    ];
+    assert_eq!(Vec::from_iter(values), expected);
 }
 
 #[test]

@@ -5,14 +5,14 @@ use std::io::Read;
 use crate::packed::{Encoding, PackedElement, PackedReader, parse_score};
 use crate::source::Source;
 use crate::stream::{self, EncodingVersion};
-use crate::{Error, PartSink, Unsupported, Value};
+use crate::{Error, PartSink, Unsupported, Value, modules};
 
 const INVALID_QUICKLIST_NODE: Error = Error::Malformed("invalid quicklist node");
 
 /// The server that wrote the input. The same type code can mean different types in Redis and Valkey, because
 /// both have added types since Valkey was forked from Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub enum Dialect {
     Redis,
     Valkey,
 }
@@ -37,10 +37,7 @@ pub(crate) fn read<R: Read>(
         5 => read_items(source, sink, Value::SortedSet, |source| {
             Ok([(source.string()?, read_binary_score(source)?)])
         })?,
-        7 => {
-            return skip_module(source)
-                .map(|module| Err(Unsupported(format!("a value of the module {module}"))));
-        }
+        7 => return modules::read(source),
         9 => read_packed_hash(source, Encoding::Zipmap)?,
         10 => Value::List(read_packed_elements(source, Encoding::Ziplist)?),
         11 => Value::Set(read_packed_elements(source, Encoding::Intset(0))?),
@@ -56,16 +53,18 @@ pub(crate) fn read<R: Read>(
         19 => Value::Stream(stream::read(source, EncodingVersion::Two, sink)?),
         20 => Value::Set(read_packed_elements(source, Encoding::Listpack)?),
         21 => Value::Stream(stream::read(source, EncodingVersion::Three, sink)?),
-        22 if dialect == Dialect::Valkey => {
-            let fields = source.sequence(|source| {
-                let (field, value) = (source.string()?, source.string()?);
-                Ok((field, value, i64::from_le_bytes(source.array()?) != -1))
-            })?;
-            return Ok(reject_field_expiry(fields));
+        22 if dialect == Dialect::Valkey => read_items(source, sink, Value::ExpiringHash, |source| {
+            Ok([(source.string()?, source.string()?, i64::from_le_bytes(source.array()?).try_into().ok())])
+        })?,
+        24 if dialect == Dialect::Redis => {
+            let base_ms = u64::from_le_bytes(source.array()?);
+            read_items(source, sink, Value::ExpiringHash, |source| {
+                let expiry_ms =
+                    source.length()?.checked_sub(1).map(|offset_ms| offset_ms.saturating_add(base_ms));
+                Ok([(source.string()?, source.string()?, expiry_ms)])
+            })?
         }
-        24 | 25 if dialect == Dialect::Redis => {
-            return read_expiring_fields(source, type_code).map(reject_field_expiry);
-        }
+        25 if dialect == Dialect::Redis => read_packed_expiring_hash(source)?,
         26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Four, sink)?),
         27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Five, sink)?),
         28 if dialect == Dialect::Redis => {
@@ -151,35 +150,6 @@ fn read_packed_sorted_set<R: Read>(source: &mut Source<R>, encoding: Encoding) -
     read_packed_pairs(source, encoding, |_, packed| packed.score()).map(Value::SortedSet)
 }
 
-/// A hash field, its value, and whether the field has an expiry time.
-type ExpiringField = (Vec<u8>, Vec<u8>, bool);
-
-/// Reads a Redis 7.4 hash, which may have per-field expiry.
-fn read_expiring_fields<R: Read>(source: &mut Source<R>, type_code: u8) -> Result<Vec<ExpiringField>, Error> {
-    let _earliest_expiry: [u8; 8] = source.array()?;
-    if type_code == 24 {
-        return source.sequence(|source| {
-            let has_expiry = source.length()? != 0;
-            Ok((source.string()?, source.string()?, has_expiry))
-        });
-    }
-    let packed = source.string()?;
-    let (mut reader, mut fields) = (PackedReader::new(Encoding::Listpack, &packed)?, Vec::new());
-    while let Some(field) = reader.next() {
-        let (field, value) = (source.copy_element(field?)?, source.copy_element(reader.expect_next()?)?);
-        fields.push((field, value, reader.expect_next()?.integer()? != 0));
-    }
-    Ok(fields)
-}
-
-/// Converts `fields` to a hash, or returns [`Unsupported`] if any field has an expiry time.
-fn reject_field_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
-    if fields.iter().any(|(.., has_expiry)| *has_expiry) {
-        return Err(Unsupported("a hash with per-field expiry".into()));
-    }
-    Ok(Value::Hash(fields.into_iter().map(|(field, value, _)| (field, value)).collect()))
-}
-
 /// Skips a sparse array: its length, an optional insertion index, and the index, tag and value of each element.
 fn skip_array<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
     let len = source.length()?;
@@ -197,27 +167,13 @@ fn skip_array<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Skips data that a Redis module has written, and returns the module's name.
-pub(crate) fn skip_module<R: Read>(source: &mut Source<R>) -> Result<String, Error> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    // The module ID is nine 6-bit characters and a 10-bit version.
-    let id = source.length()?;
-    let letter = |position: u32| {
-        let letter =
-            usize::try_from(id >> (10 + 6 * position) & 0x3f).ok().and_then(|index| LETTERS.get(index));
-        char::from(letter.copied().unwrap_or(b'?'))
-    };
-    loop {
-        match source.length()? {
-            0 => return Ok((0..9).rev().map(letter).collect()),
-            1 | 2 => drop(source.length()?),
-            3 => drop(source.array::<4>()?),
-            4 => drop(source.array::<8>()?),
-            5 => {
-                source.begin_value();
-                source.string()?;
-            }
-            _ => return Err(Error::Malformed("invalid module data")),
-        }
+/// Reads the earliest expiry time, and a listpack of names, values and expiry times, in which 0 means no expiry.
+fn read_packed_expiring_hash<R: Read>(source: &mut Source<R>) -> Result<Value, Error> {
+    let (_, packed) = (source.array::<8>()?, source.string()?);
+    let (mut reader, mut fields) = (PackedReader::new(Encoding::Listpack, &packed)?, Vec::new());
+    while let Some(name) = reader.next() {
+        let (name, value) = (source.copy_element(name?)?, source.copy_element(reader.expect_next()?)?);
+        fields.push((name, value, u64::try_from(reader.expect_next()?.integer()?).ok().filter(|ms| *ms > 0)));
     }
+    Ok(Value::ExpiringHash(fields))
 }

@@ -60,6 +60,10 @@ impl FieldNames {
             // `Raw` holds a reply that another node has already encoded. The commands that a script calls
             // never return `Raw`; it is listed only to make the match exhaustive.
             Reply::Bulk(bytes) | Reply::Raw(bytes) => text(bytes),
+            Reply::ByProtocol(replies) => {
+                let [two, three] = &**replies;
+                self.to_lua(lua, if is_resp2 { two } else { three }, resp)
+            }
             Reply::Deferred { .. } => unreachable!("no reply to a script is deferred"),
             Reply::Null | Reply::NullArray if is_resp2 => Ok(Value::Boolean(false)),
             Reply::Null | Reply::NullArray => Ok(Value::Nil),
@@ -148,6 +152,7 @@ pub(crate) fn estimate_reply_bytes(reply: &Reply) -> usize {
             Reply::Ok | Reply::Double(_) => TABLE_BYTES,
             Reply::Bulk(bytes) | Reply::Raw(bytes) => bytes.len(),
             Reply::Deferred { .. } => 0,
+            Reply::ByProtocol(replies) => replies.iter().map(estimate_reply_bytes).sum(),
             Reply::Decimal(bytes) | Reply::Verbatim { text: bytes, .. } => TABLE_BYTES + bytes.len(),
             Reply::Simple(line) | Reply::Error(line) => TABLE_BYTES + line.len(),
             Reply::BigNumber(digits) => TABLE_BYTES + digits.len(),

@@ -125,6 +125,18 @@ pub async fn wait(
         if is_woken || poll(cx, target).await { try_once(cx, request, attempt).await } else { Ok(None) }
     };
     let is_ending = || cx.node().is_stopping.load(Ordering::Relaxed) || connection.has_disconnected();
+    while let Some(interval) = target.poll_interval.filter(|_| !is_ending()) {
+        if suspend(cx, &connection, unblocked.as_mut(), deadline, tokio::time::sleep(interval))
+            .await?
+            .is_none()
+        {
+            return Ok(None);
+        }
+        let result = if is_ending() { Ok(None) } else { attempt(true).await };
+        if ends_wait(cx, request, target, &result).await {
+            return result;
+        }
+    }
     let consumer = consumer_queue_key(cx, target).map(|key| cx.shared().consumer_queues.register(key));
     let mut activation = pin!(OptionFuture::from(consumer.as_ref().map(QueuedConsumer::become_active)));
     let mut active = activation.as_mut().now_or_never();

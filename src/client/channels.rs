@@ -475,6 +475,12 @@ fn respond(tick: &mut Tick<'_>, link: LinkId, request_id: RequestId, response: &
     tick.shell.respond(link, &Message::RpcReply { request: request_id, bytes: &response.encode() });
 }
 
+/// Delivers a message only to the subscribers on this node.
+pub fn publish_locally(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: &[u8], message: &[u8]) {
+    let groups = shared.pubsub.lock().local_subscribers(SubscriptionKind::Channel, channel);
+    queue_for_local_subscribers(worker, shared, groups, (SubscriptionKind::Channel, channel), message);
+}
+
 #[cfg(test)]
 mod tests {
 

@@ -42,6 +42,19 @@ impl Environment for CommandContext {
         self.node().topology.load().as_ref().as_ref().map_or(0, |topology| topology.cluster_id)
     }
 
+    fn encoding_limits(&self) -> [i64; 8] {
+        self.node().config.load().encoding_limits()
+    }
+
+    fn access_frequency(&self, key: &[u8]) -> Option<u16> {
+        use gyre_cluster::evict::{
+            EvictionOrder::Lfu,
+            EvictionPolicy::{AllKeys, Volatile},
+        };
+        matches!(self.node().config.load().maxmemory_policy, AllKeys(Lfu) | Volatile(Lfu))
+            .then(|| self.node().store.access_stats().get(KeyRef::new(self.db(), key).hash64()).1)
+    }
+
     fn string_bytes_max(&self) -> u64 {
         self.node().config.load().proto_max_bulk_len as u64
     }

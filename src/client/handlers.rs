@@ -11,7 +11,7 @@ use crate::client::client_info::redirect_id;
 use crate::client::commands::pubsub::SubscriptionChange;
 use crate::client::commands::{
     acl, client, cluster, cluster_keys, config, connection, consistency, flush, functions, gyre, info,
-    latency, pubsub, replicas, scan, scripting, server, slowlog, transaction, wait,
+    latency, migrate, pubsub, replicas, scan, scripting, sentinel, server, slowlog, transaction, wait,
 };
 use crate::client::context::SyncCommandContext;
 use crate::client::monitoring::{self, monitor};
@@ -92,9 +92,14 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::ClientGetname => Immediate(|cx, _| Ok(client::getname(cx.settings))),
         C::ClientSetinfo => Immediate(|cx, args| client::setinfo(cx.settings, args)),
         C::ClientUnblock => Immediate(|cx, args| client::unblock(&cx.shared.clients, args)),
-        C::ClientKill => {
-            Immediate(|cx, args| client::kill(cx.settings, (&cx.shared.clients, &cx.shared.users), args))
-        }
+        C::ClientKill => Immediate(|cx, args| {
+            client::kill(cx.settings, (&cx.shared.clients, &cx.shared.users), cx.now.mono, args)
+        }),
+        C::ClientPause => Immediate(|cx, args| client::pause(cx, args)),
+        C::ClientUnpause => Immediate(|cx, _| {
+            cx.shared.client_pause.end();
+            Ok(Reply::Ok)
+        }),
         C::ClientReply => Immediate(|cx, args| client::reply(cx.settings, args)),
         C::ClientNoEvict => Immediate(|cx, args| client::no_evict(cx.settings, args)),
         C::ClientNoTouch => Immediate(|cx, args| client::no_touch(cx.settings, args)),
@@ -106,7 +111,7 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::Consistency => Immediate(|cx, args| consistency::consistency(cx.settings, args)),
         C::Readonly => Immediate(|cx, _| Ok(consistency::readonly(cx.settings))),
         C::Readwrite => Immediate(|cx, _| Ok(consistency::readwrite(cx.settings))),
-        C::Asking => Immediate(|_, _| Ok(Reply::Ok)),
+        C::Asking | C::ClientCapa => Immediate(|_, _| Ok(Reply::Ok)),
         C::Subscribe => Subscription(SubscriptionChange::Add(SubscriptionKind::Channel)),
         C::Unsubscribe => Subscription(SubscriptionChange::Remove(SubscriptionKind::Channel)),
         C::Psubscribe => Subscription(SubscriptionChange::Add(SubscriptionKind::Pattern)),
@@ -131,6 +136,15 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::Time => Immediate(|_, _| Ok(server::time())),
         C::Flushall => Task(|cx, args| Box::pin(flush::flushall(cx, args))),
         C::Flushdb => Task(|cx, args| Box::pin(flush::flushdb(cx, args))),
+        C::Save => Task(|cx, _| Box::pin(server::save(cx))),
+        C::Bgsave => Immediate(|cx, args| server::bgsave(cx, args)),
+        C::Lastsave => Immediate(|cx, _| Ok(server::lastsave(cx))),
+        C::Shutdown => Immediate(server::shutdown),
+        C::MemoryStats => Task(|cx, _| Box::pin(info::memory_stats(cx))),
+        C::ModuleList => Immediate(|_, _| Ok(server::modules())),
+        C::Role => Immediate(|_, _| Ok(sentinel::role())),
+        C::Sentinel => Immediate(|cx, args| sentinel::sentinel(cx, args)),
+        C::Migrate => Task(|cx, args| Box::pin(migrate::migrate(cx, args))),
         C::Debug => Immediate(|_, _| server::debug()),
         C::AclCat => Immediate(|_, args| acl::cat(args)),
         C::AclDeluser => Task(|cx, args| Box::pin(acl::deluser(cx, args))),
@@ -202,11 +216,14 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::Fcall => Task(|cx, args| Box::pin(functions::fcall(cx, args, false))),
         C::FcallRo => Task(|cx, args| Box::pin(functions::fcall(cx, args, true))),
         C::FunctionLoad => Task(|cx, args| Box::pin(functions::load(cx, args))),
+        C::FunctionDump => Task(|cx, _| Box::pin(functions::dump(cx))),
+        C::FunctionRestore => Task(|cx, args| Box::pin(functions::restore(cx, args))),
         C::FunctionDelete => Task(|cx, args| Box::pin(functions::delete(cx, args))),
         C::FunctionFlush => Task(|cx, args| Box::pin(functions::flush(cx, args))),
         C::FunctionList => Task(|cx, args| Box::pin(functions::list(cx, args))),
         C::FunctionStats => Task(|cx, _| Box::pin(functions::stats(cx))),
         C::FunctionKill | C::ScriptKill => Task(|cx, _| Box::pin(scripting::kill(cx))),
+        C::ScriptShow => Task(|cx, args| Box::pin(scripting::show(cx, args))),
         C::ScriptLoad => Task(|cx, args| Box::pin(scripting::load(cx, args))),
         C::ScriptExists => Task(|cx, args| Box::pin(scripting::exists(cx, args))),
         C::ScriptFlush => Task(|cx, args| Box::pin(scripting::flush(cx, args))),

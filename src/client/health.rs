@@ -265,7 +265,7 @@ mod tests {
         let health = evaluate(HealthInputs { down_members: vec!["a:1".into()], ..inputs(slot_count, 0) });
         assert_eq!(
             (health.state, health.reason.as_str()),
-            (HealthState::Ok, "all slots have a quorum; down: a:1")
+            (HealthState::Degraded, "all slots have a quorum; down: a:1")
         );
         assert!(health.cannot_stop_reason.unwrap().starts_with("16384 of 16384 slots need all"));
         let health = evaluate(HealthInputs {
@@ -273,7 +273,8 @@ mod tests {
             ..inputs(slot_count, slot_count)
         });
         assert!(
-            health.state == HealthState::Ok && health.cannot_stop_reason.unwrap().ends_with("completes: b:2")
+            health.state == HealthState::Degraded
+                && health.cannot_stop_reason.unwrap().ends_with("completes: b:2")
         );
     }
 

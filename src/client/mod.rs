@@ -67,4 +67,6 @@ mod service;
 /// The Redis version that Gyre reports. Client libraries use it to decide which features to enable. Gyre's
 /// commands, replies and errors follow Redis 7.2. Gyre nevertheless reports 7.4, because redis-py enables its
 /// client-side cache only for 7.4 and later.
-pub const REDIS_VERSION: &str = "7.4.0";
+pub const REDIS_VERSION: &str = "8.8.0";
+/// The Redis modules whose commands are built in, with their versions.
+pub const MODULES: [(&str, i64); 2] = [("ReJSON", 80_800), ("bf", 80_800)];

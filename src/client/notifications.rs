@@ -12,14 +12,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::Outcome;
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_commands::CommandSpec;
 use gyre_commands::options::parse_database;
 use gyre_commands::spec::events::{EventSpec, KEY_MISS, KeyTransition};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
-    Cell, ElementId, ExpiredKey, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
+    Cell, DueFields, ElementId, ExpiredKey, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store,
+    UnixMillis,
 };
 use tokio::sync::Notify;
 
@@ -40,6 +43,8 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 /// How long before its expiry a key is [loaded into the row cache](cache_expiring_keys).
 const EXPIRY_LOOKAHEAD_MS: u64 = 200;
+/// How long the write of a hash field usually takes at most.
+const FIELD_COMMIT_MS: u64 = 50;
 /// The maximum number of expiry index entries that are read at a time.
 const EXPIRED_BATCH_MAX: usize = 1_000;
 
@@ -347,6 +352,52 @@ fn primary_of(worker: &Rc<Worker>, key: KeyRef<'_>) -> Option<NodeId> {
         let is_live = |node: &&_| **node == local_id || tick.core.live_peers().contains(*node);
         ring.replicas(key.slot()).iter().find(is_live).copied()
     })
+}
+
+/// Deletes hash fields as soon as they expire, because `EXISTS` sees a hash until its last field is deleted. The expiry
+/// sweeper retries what fails here. Never returns.
+pub async fn expire_fields(worker: Rc<Worker>, shared: Arc<SharedState>) {
+    let mut checked_until = worker.now().wall;
+    loop {
+        tokio::time::sleep(EXPIRY_POLL_INTERVAL).await;
+        let now = worker.now().wall;
+        // A field with a very short TTL can be committed after its expiry time, so the intervals overlap.
+        let since = UnixMillis(std::mem::replace(&mut checked_until, now).0.saturating_sub(FIELD_COMMIT_MS));
+        let mut next_cursor = worker.node().store.has_seen_expiring_fields().then(|| ExpiryCursor::at(since));
+        while let Some(cursor) = next_cursor.take() {
+            let store = Arc::clone(&worker.node().store);
+            let batch = blocking(move || {
+                let (entries, next) = store.due_entries_after(cursor, now, EXPIRED_BATCH_MAX)?;
+                store.find_expired_fields(&entries, |_| {}).map(|hashes| (hashes, next))
+            });
+            let Ok((mut hashes, next)) = batch.await else { break };
+            hashes.retain(|hash| {
+                primary_of(&worker, KeyRef::new(hash.db, &hash.key)) == Some(worker.node().id)
+            });
+            join_all(
+                hashes
+                    .into_iter()
+                    .map(|hash| delete_expired_fields(Rc::clone(&worker), Arc::clone(&shared), hash)),
+            )
+            .await;
+            next_cursor = next;
+        }
+    }
+}
+
+/// Deletes those of `fields` that a quorum confirms as expired, and publishes `hexpired`.
+pub async fn delete_expired_fields(worker: Rc<Worker>, shared: Arc<SharedState>, fields: DueFields) {
+    let outcome =
+        worker.execute(|core, shell, now, tag| core.delete_expired_fields(shell, now, tag, &fields));
+    let Outcome::RmwDone(reply) = outcome.await else { return };
+    let Reply::Boolean(is_key_deleted) = reply.into() else { return };
+    let (enabled, publisher) =
+        (worker.config().notify_keyspace_events, &mut Publisher::new(&worker, &shared));
+    for (class, event) in [('h', "hexpired")].into_iter().chain(is_key_deleted.then_some(('g', "del"))) {
+        if enabled.contains(class) {
+            publish_event(publisher, enabled, (fields.db, &fields.key), event).await;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -147,7 +147,6 @@ impl ClientEntry {
     }
 
     /// Whether [`ClientEntry::kill`] was called.
-    #[cfg(test)]
     pub fn is_killed(&self) -> bool {
         self.killed.load(Ordering::Acquire)
     }

@@ -129,6 +129,8 @@ impl Clients for Connections {
     fn start_background_tasks(self: Rc<Self>, worker: &Rc<Worker>) {
         // Worker 0 runs the control plane, so worker 1 is the first that serves clients.
         if worker.index == 1 {
+            spawn_local(notifications::expire_fields(Rc::clone(worker), Arc::clone(&self.shared)));
+            spawn_local(super::commands::sentinel::watch_master(Rc::clone(worker), Arc::clone(&self.shared)));
             spawn_local(notifications::notify_expired(
                 Rc::clone(worker),
                 Arc::clone(&self.shared),
@@ -210,6 +212,14 @@ impl Clients for Connections {
         tracking::invalidate(worker, &self.shared, None, |tracking_table| {
             tracking_table.apply_notifications(&notification, worker.now().wall)
         });
+    }
+
+    fn delete_expired_fields(&self, worker: &Rc<Worker>, fields: gyre_storage::DueFields) {
+        tokio::task::spawn_local(notifications::delete_expired_fields(
+            Rc::clone(worker),
+            Arc::clone(&self.shared),
+            fields,
+        ));
     }
 
     fn key_evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]) {

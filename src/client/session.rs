@@ -202,11 +202,13 @@ impl Session {
         if self.settings.multi.is_some() && !command.has(Traits::SKIPS_MULTI_QUEUE) {
             return self.queue(command, args, tick);
         }
-        let is_paused_for_backup = self.connections.shared.backups.are_writes_paused(tick.now.mono)
-            && (command.flags.contains(Flags::WRITE)
-                || command.runs_script()
-                || command.is(ServerCommand::Exec));
-        if is_paused_for_backup
+        let is_write = || {
+            command.flags.contains(Flags::WRITE) || command.runs_script() || command.is(ServerCommand::Exec)
+        };
+        let shared = &self.connections.shared;
+        if shared.backups.are_writes_paused(tick.now.mono) && is_write()
+            || shared.client_pause.delays(tick.now.mono, || is_write() || command.has(Traits::PUBLISHES))
+                && !command.is(ServerCommand::ClientUnpause)
             || tick.core.is_write_paused(tick.now.mono, || self.written_key_hashes(command, args))
         {
             self.mark_active(tick);

@@ -1,6 +1,7 @@
 //! The state that is shared by all client connections of a node, whichever worker serves them.
 
 pub mod backups;
+pub mod client_pause;
 pub mod consumer_queues;
 pub mod deliveries;
 pub mod monitors;
@@ -73,6 +74,9 @@ pub struct SharedState {
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
     pub backups: Backups,
+    pub client_pause: client_pause::ClientPause,
+    /// The node to which Sentinel clients are directed.
+    pub sentinel_master: Mutex<Option<gyre_cluster::node::NodeId>>,
     pub readiness: Readiness,
     pub reply_cursors: ReplyCursors,
     /// The keys that running transaction batches have claimed.
@@ -99,6 +103,8 @@ impl SharedState {
             clients: ClientRegistry::default(),
             users: Users::default(),
             backups: Backups::default(),
+            client_pause: client_pause::ClientPause::default(),
+            sentinel_master: Mutex::default(),
             readiness: Readiness::default(),
             http_permits: ClientPermits::default(),
             blocked_clients: AtomicUsize::new(0),

@@ -170,7 +170,7 @@ fn read_redis_conf(path: &Path, values: &mut ExplicitValues) -> Result<RedisConf
             _ if find_option(&name).is_some()
                 || SETTINGS.iter().any(|setting| strsim::osa_distance(setting.name, &name) == 1) =>
             {
-                insert(values, &name, origin, value)?
+                insert(values, &name, origin, value)?;
             }
             _ => _ = conf.ignored_directives.insert(name),
         }
@@ -299,7 +299,7 @@ mod tests {
         assert!(load_error(&[("config", "/nonexistent/g.toml")], &[]).contains("/nonexistent/g.toml"));
         let file = file("port = \n");
         let text = load_error(&[("config", file.path().to_str().unwrap())], &[]);
-        assert!(text.contains("not valid TOML") && text.contains("line 1"), "{text}");
+        assert!(text.contains("neither valid TOML") && text.contains("line 1"), "{text}");
     }
 
     #[test]

@@ -68,6 +68,12 @@ pub struct Config {
     pub unixsocketperm: u32,
     /// The file that defines ACL users; empty when unset.
     pub aclfile: PathBuf,
+    /// Where `SAVE` and `BGSAVE` write backups; empty for a subdirectory of `dir`.
+    pub backup_location: String,
+    /// The names that Sentinel clients ask for, separated by spaces.
+    pub sentinel_master_names: String,
+    /// The parameters of Redis's encodings that `CONFIG SET` has changed.
+    pub encoding_parameters: std::collections::BTreeMap<String, i64>,
     /// The addresses on which the node listens for peers, if set explicitly. The function [`peer_bind`]
     /// returns the addresses that are actually used.
     pub peer_bind: Option<Addresses>,
@@ -247,6 +253,9 @@ impl Default for Config {
             unixsocket: PathBuf::new(),
             unixsocketperm: 0,
             aclfile: PathBuf::new(),
+            backup_location: String::new(),
+            sentinel_master_names: "mymaster".into(),
+            encoding_parameters: Default::default(),
             peer_bind: None,
             peer_port: 6379 + PEER_PORT_OFFSET,
             seeds: Vec::new(),

@@ -110,6 +110,11 @@ pub static SETTINGS: &[Setting] = &[
     plain!("aclfile" "FILE" "a file" Startup,
         "ACL users in Redis's format, which are applied to the cluster at startup if the file has changed, and by ACL LOAD",
         aclfile, show_path, parse),
+    plain!("backup-location" "LOCATION" "a directory or a URL" Startup,
+        "Directory or s3:// URL to which SAVE and BGSAVE back up the cluster; by default, they keep one backup in dir/backups",
+        backup_location, show, parse),
+    plain!("sentinel-master-names" "NAMES" "names" Startup,
+        "Master names that Sentinel clients ask for, separated by spaces", sentinel_master_names, show, parse),
     plain!("protected-mode" "yes|no" "'yes' or 'no'" Node, "Accept only loopback clients while requirepass is not set",
         protected_mode, show_yes_no, yes_no),
     plain!("tls-cert-file" "FILE" "a file" Node, "This node's certificate, followed by any intermediate certificates (PEM)",
@@ -430,6 +435,8 @@ mod tests {
         ("bind", "10.0.0.1", ["host", "10.0.0"]),
         ("port", "7000", ["x", "65536"]),
         ("tls-port", "7001", ["x", "65536"]),
+        ("unixsocket", "/run/gyre.sock", ["", ""]),
+        ("unixsocketperm", "770", ["8", "1000"]),
         ("peer-port", "17000", ["0", "x"]),
         ("peer-bind", "10.0.0.1", ["host", "1"]),
         ("seeds", "a:1,b:16379,[::1]:2", ["a:0", "a:1,,b:x"]),
@@ -445,6 +452,9 @@ mod tests {
         ("cluster-secret", "s3cret", ["", ""]),
         ("cluster-secret-secondary", "0ther", ["", ""]),
         ("requirepass", "hunter2", ["", ""]),
+        ("aclfile", "users.acl", ["", ""]),
+        ("backup-location", "s3://backups", ["", ""]),
+        ("sentinel-master-names", "a b", ["", ""]),
         ("protected-mode", "no", ["maybe", ""]),
         ("tls-cert-file", "/etc/gyre/node.crt", ["", ""]),
         ("tls-key-file", "/etc/gyre/node.key", ["", ""]),
@@ -517,7 +527,8 @@ mod tests {
                 formatted == *valid_text || (*name == "node-id" && formatted.starts_with(valid_text)),
                 "{name} is formatted as {formatted}"
             );
-            let accepts_empty = setting.is_secret() || setting.name.ends_with("-file");
+            let accepts_empty = setting.is_secret()
+                || ["file", "socket", "-location", "-names"].iter().any(|end| name.ends_with(end));
             let texts_to_reject = invalid_texts.iter().filter(|text| !(text.is_empty() && accepts_empty));
             for text in texts_to_reject {
                 assert_eq!((setting.write)(&mut config, text), None, "{name} '{text}'");

@@ -29,9 +29,9 @@ const FIXED_PARAMETERS: &[(&str, &str)] = &[
     ("cluster-require-full-coverage", "no"),
     ("daemonize", "no"),
     ("dbfilename", ""),
-    ("hash-max-listpack-entries", "128"),
+    ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),
-    ("hash-max-ziplist-entries", "128"),
+    ("hash-max-ziplist-entries", "512"),
     ("hash-max-ziplist-value", "64"),
     ("hll-sparse-max-bytes", "3000"),
     ("hz", "10"),
@@ -73,7 +73,16 @@ const FIXED_PARAMETERS: &[(&str, &str)] = &[
     ("zset-max-ziplist-value", "64"),
 ];
 
+/// The parameters of Redis's encodings accept any integer, because test suites and tools set them.
+const ENCODING_PREFIXES: [&str; 6] = ["hash-", "hll-", "list-", "set-", "stream-", "zset-"];
+
 impl Config {
+    /// The thresholds for `OBJECT ENCODING`.
+    pub fn encoding_limits(&self) -> [i64; 8] {
+        gyre_commands::environment::ENCODING_LIMITS
+            .map(|(name, default)| self.encoding_parameters.get(name).copied().unwrap_or(default))
+    }
+
     /// Implements CONFIG GET for one glob pattern. Returns the lowercase names of the matching parameters
     /// with their values, sorted by name. Never returns the cluster secrets.
     pub fn get(&self, pattern: &str) -> Vec<(&'static str, String)> {
@@ -88,6 +97,13 @@ impl Config {
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let setting = match self.resolve_parameter(name)? {
             Parameter::Fixed(_, fixed_value) if value == fixed_value => return Ok(()),
+            Parameter::Fixed(name, _)
+                if ENCODING_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+                    && let Ok(number) = value.parse() =>
+            {
+                self.encoding_parameters.insert(name.replace("ziplist", "listpack"), number);
+                return Ok(());
+            }
             Parameter::Fixed("maxmemory", _) => return Err(ConfigError::MaxMemoryUnsupported),
             Parameter::Fixed(name, value) => return Err(ConfigError::FixedParameter { name, value }),
             Parameter::Setting(setting) => setting,
@@ -170,8 +186,17 @@ impl Config {
     /// [`FIXED_PARAMETERS`], plus the read-only Redis parameters that are derived from a setting.
     fn fixed_parameters(&self) -> Vec<(&'static str, String)> {
         let cluster_enabled = if self.client_mode == ClientMode::Cluster { "yes" } else { "no" };
-        let mut parameters: Vec<(&'static str, String)> =
-            FIXED_PARAMETERS.iter().map(|(name, value)| (*name, value.to_string())).collect();
+        let mut parameters: Vec<(&'static str, String)> = FIXED_PARAMETERS
+            .iter()
+            .map(|(name, value)| {
+                (
+                    *name,
+                    self.encoding_parameters
+                        .get(&name.replace("ziplist", "listpack"))
+                        .map_or(value.to_string(), i64::to_string),
+                )
+            })
+            .collect();
         parameters.push(("cluster-enabled", cluster_enabled.to_string()));
         parameters.push(("cluster-announce-ip", self.announce_host.clone().unwrap_or_default()));
         parameters.push(("cluster-announce-port", self.announce_port.unwrap_or(0).to_string()));

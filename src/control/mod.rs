@@ -274,6 +274,9 @@ impl ControlShell {
                     core.delete_if_expired(shell, now, tag, KeyRef::new(db, &key));
                 }));
             }),
+            ControlEffect::DeleteExpiredFields(fields) => node.on_worker(BACKGROUND_WORKER, move |worker| {
+                worker.clients().delete_expired_fields(worker, fields);
+            }),
             ControlEffect::Evict(victims) => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 spawn_local(evict(Rc::clone(worker), victims));
             }),

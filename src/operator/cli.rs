@@ -3,6 +3,7 @@
 
 mod transfer;
 
+use gyre_rdb::Dialect;
 use std::error::Error;
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -66,7 +67,11 @@ fn run_subcommand(matches: &ArgMatches, serve: Serve) -> Result<(), Box<dyn Erro
         "top" => status::top::top(&client(), as_json())?,
         "import" => run_import(matches)?,
         import::SUPERVISOR_COMMAND => import::supervise()?,
-        "export" => import::export(&client(), &path("file"))?,
+        "export" => import::export(
+            &client(),
+            &path("file"),
+            if matches.get_flag("valkey") { Dialect::Valkey } else { Dialect::Redis },
+        )?,
         "backup" => run_backup(matches)?,
         "restore" => run_restore(matches)?,
         "manual" => manual::write(&command(), &path("directory"))?,

@@ -1,7 +1,7 @@
 //! Operator tooling: the command line and its output, backups, import and export, the local development
 //! cluster, `/metrics`, and the startup banner.
 
-mod backup;
+pub mod backup;
 pub mod banner;
 pub mod cli;
 mod dev;

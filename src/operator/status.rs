@@ -425,7 +425,7 @@ mod tests {
             ("up", Value::Boolean(up)),
             ("state", bulk(state)),
             ("rack", Value::Nil),
-            ("primary-share", Value::Double(0.3333)),
+            ("replica-share", Value::Double(0.3333)),
         ])
     }
 
@@ -450,7 +450,7 @@ mod tests {
         let text = status_text(&json(&status));
         let line = "Tombstone GC: currently purges tombstones older than about 5 days (tombstones are kept for at \
                     least 3 days); blocked by 127.0.0.1:6380";
-        assert!(text.lines().any(|actual| actual == line), "{text}");
+        assert!(text.replace("\n         ", " ").lines().any(|actual| actual == line), "{text}");
         assert!(text.contains("\nRing transition: streaming: 25 %, 2 MiB copied\n"), "{text}");
         assert!(text.contains("\nWARNING  the wall clock is wrong\n"), "{text}");
         let lines: Vec<&str> = text.lines().collect();
@@ -500,7 +500,7 @@ mod tests {
     #[test]
     fn replies_become_json_of_the_same_shape() {
         let value = map(&[("n", Value::Int(1)), ("list", Value::Array(vec![bulk("x"), Value::Nil]))]);
-        assert_eq!(json(&value).to_string(), r#"{"list":["x",null],"n":1}"#);
+        assert_eq!(json(&value).to_string(), r#"{"n":1,"list":["x",null]}"#);
     }
 
     #[test]

@@ -100,6 +100,9 @@ pub trait Clients {
     /// Publishes the keyspace notification for a key that this node evicted.
     fn key_evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
 
+    /// Deletes expired hash fields, and publishes their keyspace notifications.
+    fn delete_expired_fields(&self, worker: &Rc<Worker>, fields: gyre_storage::DueFields);
+
     /// Sends invalidation messages for client-side cache entries to this worker's clients, in order.
     /// `changed_by` is the ID of the client that changed the keys. If a client uses
     /// `CLIENT TRACKING REDIRECT`, this method does not send that client's invalidations. Instead it returns

@@ -100,7 +100,7 @@ impl AccessStats {
 
     /// Returns the time of the key's last read, rounded up to the last millisecond of that second, and the
     /// key's recent read count. An unknown key is treated as last read in second 0, with a count of 0.
-    pub(crate) fn get(&self, hash: u64) -> (UnixMillis, u16) {
+    pub fn get(&self, hash: u64) -> (UnixMillis, u16) {
         let entry = self.find(hash).map(|(_, entry)| entry).unwrap_or_default();
         (
             UnixMillis(u64::from(entry.last_read_second) * 1_000 + 999),

@@ -95,6 +95,8 @@ pub struct Batch {
     operation_count: u32,
     /// The highest timestamp of any staged row.
     newest_timestamp: Hlc,
+    /// Whether a staged row is a hash field with an expiry.
+    pub(crate) has_expiring_field: bool,
     /// See [`Batch::with_actor`].
     actor: Option<u64>,
     /// See [`Batch::without_caching`].
@@ -117,6 +119,7 @@ impl Default for Batch {
             repair_marks: Vec::new(),
             operation_count: 0,
             newest_timestamp: Hlc::ZERO,
+            has_expiring_field: false,
             actor: None,
             fills_cache: true,
             scratch: Vec::new(),
@@ -228,6 +231,7 @@ impl Batch {
 
     fn put_expiry_entry(&mut self, row: &Row<'_>) {
         let Some(due_at) = row.due_at() else { return };
+        self.has_expiring_field |= row.cell.hash_field().is_some();
         self.begin_put(Family::Expiry, 8 + row_key_bytes(row));
         put_expiry_key(&mut self.data, due_at, row);
         put_varint(&mut self.data, 0);
@@ -301,7 +305,7 @@ impl Batch {
         self.scratch.clear();
         self.scratch.shrink_to(RETAINED_BYTES_MAX);
         self.operation_count = 0;
-        self.newest_timestamp = Hlc::ZERO;
+        (self.newest_timestamp, self.has_expiring_field) = (Hlc::ZERO, false);
     }
 
     /// Sets the entry `key` of the [transaction log](crate::Store::transaction_log) to `value`. Deletes the

@@ -62,7 +62,7 @@ impl BulkRows {
                 let count =
                     rows.count_changes.get_mut(element.id.kind as usize).expect("each kind has a count");
                 if change == BulkChange::Replace {
-                    patch.put(element.id, element.name(), element.value());
+                    patch.put_element(&element);
                     (*count, rows.added_bytes) = (*count + 1, rows.added_bytes + element.memory_bytes());
                 } else {
                     patch.delete(element.id);

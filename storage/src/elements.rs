@@ -9,6 +9,7 @@
 //! element that is not deleted is *live*. Reads and counts ignore tombstones. The digest ignores them too,
 //! unless no element is live (see [`Elements::digest`]).
 
+mod attributes;
 mod bucket_digests;
 mod chunks;
 mod codec;
@@ -36,6 +37,7 @@ use crate::record::mix;
 use crate::row::{Cell, Row};
 use crate::version::{Hlc, UnixMillis, Version};
 
+pub use attributes::FieldAttributes;
 pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
@@ -108,7 +110,9 @@ pub struct Elements {
     /// A bit mask that is 0 unless this value is a [projection](Elements::projection), which holds only some
     /// of the key's elements. The bit of an [`ElementKind`] is set if the projection omits live elements of
     /// that kind.
-    omitted_kinds: u8,
+    omitted_kinds: u16,
+    /// The number of hash fields that have an expiry.
+    expiring_field_count: usize,
 }
 
 /// Two `Elements` values are equal if they have the same rows and omit the same kinds of elements.
@@ -260,6 +264,7 @@ impl Elements {
             hash_element(removed_element.id, removed_element.version).wrapping_neg(),
         );
         self.bytes -= ELEMENT_OVERHEAD_BYTES + removed_element.content.len();
+        self.expiring_field_count -= usize::from(removed_element.attributes().expiry.is_some());
         if removed_element.id == ElementId::REWRITTEN {
             self.rewrite_marker = Version::ZERO;
         }
@@ -273,6 +278,7 @@ impl Elements {
         }
         self.add_hash(id, hash_element(id, version));
         self.bytes += ELEMENT_OVERHEAD_BYTES + content.len();
+        self.expiring_field_count += usize::from(FieldAttributes::expiry_in(content).is_some());
         if id == ElementId::REWRITTEN {
             self.rewrite_marker = version;
         }
@@ -369,12 +375,12 @@ impl Elements {
     }
 
     /// Records that this projection omits elements of each kind in the bit mask `kinds`.
-    pub(crate) fn add_omitted_kinds(&mut self, kinds: u8) {
+    pub(crate) fn add_omitted_kinds(&mut self, kinds: u16) {
         self.omitted_kinds |= kinds;
     }
 
     /// A bit mask with one bit set for each kind whose elements this projection omits, wholly or partly.
-    pub fn omitted_kinds(&self) -> u8 {
+    pub fn omitted_kinds(&self) -> u16 {
         self.omitted_kinds
     }
 
@@ -456,6 +462,11 @@ impl Elements {
     /// collection or a string. `Some(None)` means that the expiry was removed.
     pub(crate) fn expiry_override(&self) -> Option<Option<UnixMillis>> {
         self.expiry_override.map(|(_, expiry)| expiry.map(|expiry| expiry.time))
+    }
+
+    /// Whether any hash field has an expiry. Expired fields count as live until they are deleted.
+    pub fn has_expiring_fields(&self) -> bool {
+        self.expiring_field_count > 0
     }
 
     /// The IDs of the live elements.

@@ -83,3 +83,12 @@ pub(crate) fn index_key(entry: &DueEntry) -> Vec<u8> {
     put_expiry_key(&mut out, entry.expiry, &row);
     out
 }
+
+/// Fields of one hash that have expired on this replica. The key's primary must delete them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DueFields {
+    pub db: u8,
+    pub key: Vec<u8>,
+    /// The [encoded](crate::ElementId::put) IDs of the fields.
+    pub ids: Vec<u8>,
+}

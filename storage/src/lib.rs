@@ -49,15 +49,15 @@ pub use changes::{KeyChange, KeyChanges};
 pub use disk_space::DiskStats;
 pub use elements::{
     BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, DeltaCursor, Element,
-    ElementId, ElementKind, ElementScan, Elements, LIST_MIDDLE, ListSide, ObservedWrites, PENDING_MS_BITS,
-    PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList, PendingListId, RANK_SHIFT, SHARED_RANK,
-    ScoreIndex, Sorter, StreamTrim, WriteOrigin, encode_score, outer_position, with_cached_pages,
-    with_page_reads, with_scan_limit,
+    ElementId, ElementKind, ElementScan, Elements, FieldAttributes, LIST_MIDDLE, ListSide, ObservedWrites,
+    PENDING_MS_BITS, PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList, PendingListId, RANK_SHIFT,
+    SHARED_RANK, ScoreIndex, Sorter, StreamTrim, WriteOrigin, encode_score, outer_position,
+    with_cached_pages, with_page_reads, with_scan_limit,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
 pub use error::StorageError;
-pub use expiry::{DueEntry, ExpiryCursor};
+pub use expiry::{DueEntry, DueFields, ExpiryCursor};
 pub use expiry_log::{ExpiredKey, ExpiryLog};
 pub use hints::{Hint, HintCounts, HintExpiryPass, HintStats};
 pub use key::{KeyRef, Projection, REPEATED_NAME_BYTES_MAX, SLOTS, Slot, repeated_name_bytes};

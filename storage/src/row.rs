@@ -1,6 +1,6 @@
 //! Rows: the immutable, versioned unit that replicas store and exchange.
 
-use crate::elements::{ElementId, Patch, PatchedElement};
+use crate::elements::{ElementId, ElementKind, FieldAttributes, Patch, PatchedElement};
 use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
@@ -36,6 +36,16 @@ pub enum Cell {
     /// are sent between nodes and applied as one unit. A store unpacks the patch, and keeps each element in
     /// its own cell.
     Patch,
+}
+
+impl Cell {
+    /// The element's ID, if this is the cell of a hash field.
+    pub fn hash_field(self) -> Option<ElementId> {
+        match self {
+            Cell::Element { id } if id.kind == ElementKind::Hash => Some(id),
+            _ => None,
+        }
+    }
 }
 
 /// Maximum length of a string in Redis's `embstr` encoding. Longer strings are always `raw`, so no
@@ -157,6 +167,7 @@ impl<'a> Row<'a> {
             Body::Value(expiry_bytes) if self.cell == Cell::Element { id: ElementId::EXPIRY } => {
                 expiry_bytes.try_into().ok().map(|expiry_bytes| UnixMillis(u64::from_be_bytes(expiry_bytes)))
             }
+            Body::Value(content) if self.cell.hash_field().is_some() => FieldAttributes::expiry_in(content),
             Body::Value(_) | Body::ValueWithEncoding(..) => self.expiry,
             Body::Siblings { set, .. } => SiblingSet::decode(set).ok()?.earliest_unswept_expiry(),
             Body::Tombstone | Body::Counter { .. } => None,

@@ -4,7 +4,7 @@
 //! never split the keys of one prefix between two pages.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
@@ -101,6 +101,8 @@ pub struct Store {
     keys_in_filter: AtomicUsize,
     /// The highest timestamp of any row. After a restart, it starts at `clock_ceiling`, which may be higher.
     newest: AtomicU64,
+    /// See [`Store::has_seen_expiring_fields`].
+    has_seen_expiring_fields: AtomicBool,
     timestamp_bounds: TimestampBounds,
     fences: failover::Fences,
     changes: ChangeLog,
@@ -216,6 +218,7 @@ impl Store {
             key_counts,
             keys_in_filter: AtomicUsize::default(),
             newest: AtomicU64::new(clock_ceiling.0),
+            has_seen_expiring_fields: AtomicBool::default(),
             timestamp_bounds: TimestampBounds::new(clock_ceiling),
             fences,
             changes: ChangeLog::default(),

@@ -8,6 +8,7 @@ use std::net::{Shutdown, TcpStream};
 
 use tempfile::TempDir;
 
+use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::seeds;
 use crate::support::{Node, Reply, eventually, ports};
 
@@ -106,6 +107,7 @@ fn conditional_writes_check_the_etag() {
         (put("If-Match: *", b"0"), put("If-None-Match: *", b"1"), put("If-None-Match: *", b"2")),
         (412, 204, 412)
     );
+    assert_eq!([r#"If-Match: "x", W/"y""#, "If-Match: x"].map(|header| put(header, b"3")), [412, 400]);
     let if_match = format!("If-Match: {}", get(port, "/kv/k").header("etag").unwrap());
     assert_eq!((put(&if_match, b"3"), put(&if_match, b"4")), (204, 412));
     assert_eq!(get(port, "/kv/k").text(), "3");
@@ -251,7 +253,16 @@ fn a_decommissioned_node_is_not_reported_as_a_down_peer() {
 
 #[test]
 fn the_dashboard_and_alerts_use_only_exported_metrics() {
-    let (nodes, http_ports, _dir) = start_nodes(2, &[]);
+    let authority_dir = tempfile::tempdir().unwrap();
+    let authority = CertificateAuthority::new(authority_dir.path().join("ca"));
+    let certificates = authority.tls_flags(&authority.issue("node"));
+    let flags = Vec::from_iter(certificates.iter().map(String::as_str).chain([
+        "--tls-cluster",
+        "yes",
+        "--cluster-secret",
+        "a secret of the test cluster",
+    ]));
+    let (nodes, http_ports, _dir) = start_nodes(2, &flags);
     nodes[0].client().run("PING");
     let dashboard_and_alerts =
         concat!(include_str!("../../contrib/grafana.json"), include_str!("../../contrib/alerts.yml"));

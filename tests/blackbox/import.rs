@@ -116,7 +116,7 @@ fn many_expired_keys_in_a_log_do_not_affect_the_expiry_of_a_live_key() {
 #[test]
 fn keys_of_a_dump_expire_only_after_the_log_has_been_replayed() {
     let cluster = Cluster::start(1);
-    let mut rdb_file = RdbWriter::new(Vec::new()).unwrap();
+    let mut rdb_file = RdbWriter::new(Vec::new(), gyre_rdb::Dialect::Redis).unwrap();
     for key in ["counted", "persisted"] {
         rdb_file.add_entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
     }

@@ -39,6 +39,7 @@ mod outages;
 mod paged;
 mod pipelines;
 mod pubsub;
+mod redis_8;
 mod redis_conf;
 mod repair;
 mod scripts;

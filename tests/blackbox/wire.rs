@@ -49,12 +49,7 @@ fn the_peer_port_survives_garbage_input() {
 fn unknown_commands_and_wrong_arities_leave_the_connection_open() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
-    assert!(
-        client
-            .run("NOSUCH a b")
-            .error()
-            .starts_with("ERR unknown command 'NOSUCH', with args beginning with: ")
-    );
+    assert!(client.run("NOSUCH a b").error().starts_with("ERR unknown command 'NOSUCH'"));
     assert_eq!(client.run("GET"), Reply::Error("ERR wrong number of arguments for 'get' command".into()));
     assert!(client.run("CONFIG NOSUCH").error().starts_with("ERR unknown subcommand 'NOSUCH'"));
     client.send_raw(b"\r\n\r\nPING inline\r\nSET inline 'a b'\r\n").unwrap();

@@ -21,7 +21,6 @@ const CYCLIC_DIRECTORIES: &[(&str, &str)] = &[
     ),
     ("cluster/src/coordinator/transaction", "log participant recovery table"),
     ("cluster/src/gossip", "api entry hint_targets message node_state peer"),
-    ("rdb/src", "encode stream"),
     (
         "scripting/src",
         "bit fiber host interpreter json memory meter msgpack native pattern random redis run shebang \

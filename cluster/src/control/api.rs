@@ -202,6 +202,8 @@ pub enum ControlEffect {
     /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key that holds an
     /// expired collection.
     DeleteExpired { db: u8, key: Vec<u8> },
+    /// Like `DeleteExpired`, for fields of a hash.
+    DeleteExpiredFields(gyre_storage::DueFields),
     /// Have a coordinator [evict](crate::coordinator::Coordinator::evict) these keys. Completes with
     /// [`ControlInput::Evicted`].
     Evict(Vec<EvictionSample>),

@@ -387,6 +387,10 @@ impl Control {
                     step.as_mut().map(|step| std::mem::take(&mut step.expired)).unwrap_or_default();
                 let is_primary = |key: KeyRef<'_>| self.primary_of(key.slot()) == Some(self.options.node);
                 expired_keys.retain(|(db, key)| is_primary(KeyRef::new(*db, key)));
+                let mut fields =
+                    step.as_mut().map(|step| std::mem::take(&mut step.expired_fields)).unwrap_or_default();
+                fields.retain(|fields| is_primary(KeyRef::new(fields.db, &fields.key)));
+                self.effects.extend(fields.into_iter().map(ControlEffect::DeleteExpiredFields));
                 self.effects.extend(
                     expired_keys.into_iter().map(|(db, key)| ControlEffect::DeleteExpired { db, key }),
                 );

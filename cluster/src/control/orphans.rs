@@ -125,7 +125,7 @@ impl Control {
         }
         let ring = Arc::clone(&self.ring);
         self.with_repair(context, |repair, now, _, core_effects| {
-            repair.set_ring(now, Arc::clone(&ring), core_effects)
+            repair.set_ring(now, Arc::clone(&ring), core_effects);
         });
         ring.members().iter().for_each(|member| self.on_peer_changed(context, *member));
     }

@@ -79,6 +79,24 @@ impl Coordinator {
         self.rmw_at_quorum(shell, now, tag, key, &Rmw::Collection { commands: &[] });
     }
 
+    /// Like [`Coordinator::delete_if_expired`], for fields of a hash. See [`gyre_commands::delete_expired_fields`].
+    pub fn delete_expired_fields(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        fields: &gyre_storage::DueFields,
+    ) {
+        let commands = &gyre_commands::delete_expired_fields(&fields.ids);
+        self.rmw_at_quorum(
+            shell,
+            now,
+            tag,
+            KeyRef::new(fields.db, &fields.key),
+            &Rmw::Collection { commands },
+        );
+    }
+
     /// Deletes the key of `victim` if a majority of its replicas confirms that the key has not been written
     /// since it was selected for eviction. Reports the same outcomes as [`Coordinator::read_modify_write`],
     /// with the reply 1 if the key was deleted.

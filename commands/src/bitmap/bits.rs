@@ -131,6 +131,14 @@ pub(crate) enum BitOperation {
     Xor,
     /// Inverts its single source.
     Not,
+    /// Sets the bits of the first source that no other source has.
+    Diff,
+    /// Sets the bits of the other sources that the first source lacks.
+    Diff1,
+    /// Sets the bits of the first source that another source has too.
+    AndOr,
+    /// Sets the bits that exactly one source has.
+    One,
 }
 
 /// The result of a `BITOP`, built from one source at a time. Shorter sources are padded with zeros.
@@ -140,6 +148,8 @@ pub(crate) struct BitopAccumulator {
     /// Used only by AND: the length of the shortest source so far. All bytes of the result beyond that length
     /// are already zero, so they need not be cleared again for later sources.
     shortest_source_len: usize,
+    /// For `ONE`, the bits that several sources have. For `DIFF`, `DIFF1` and `ANDOR`, the first source.
+    operand: Option<Vec<u8>>,
 }
 
 impl BitopAccumulator {
@@ -147,13 +157,32 @@ impl BitopAccumulator {
     /// an XOR with all ones.) `length` is the length of the longest source.
     pub(crate) fn new(operation: BitOperation, length: usize) -> BitopAccumulator {
         let identity = if matches!(operation, BitOperation::And | BitOperation::Not) { 0xff } else { 0 };
-        BitopAccumulator { operation, bytes: vec![identity; length], shortest_source_len: length }
+        BitopAccumulator {
+            operation,
+            bytes: vec![identity; length],
+            shortest_source_len: length,
+            operand: None,
+        }
     }
 
     /// Combines the result with `source`, a string that the command names as a source `occurrences` times.
     pub(crate) fn add(&mut self, source: &[u8], occurrences: usize) {
-        let pairs = self.bytes.iter_mut().zip(source);
+        let (length, pairs) = (self.bytes.len(), self.bytes.iter_mut().zip(source));
         match self.operation {
+            BitOperation::One => {
+                for ((byte, source_byte), repeated) in
+                    pairs.zip(self.operand.get_or_insert_with(|| vec![0; length]))
+                {
+                    *repeated |= source_byte & if occurrences > 1 { 0xff } else { *byte };
+                    *byte |= source_byte;
+                }
+            }
+            BitOperation::Diff | BitOperation::Diff1 | BitOperation::AndOr => {
+                if self.operand.is_some() || occurrences > 1 {
+                    pairs.for_each(|(byte, source_byte)| *byte |= source_byte);
+                }
+                self.operand.get_or_insert_with(|| source.to_vec()).resize(length, 0);
+            }
             BitOperation::And => {
                 pairs.for_each(|(byte, source_byte)| *byte &= source_byte);
                 self.bytes.get_mut(source.len()..self.shortest_source_len).unwrap_or_default().fill(0);
@@ -168,7 +197,14 @@ impl BitopAccumulator {
     }
 
     /// Returns the result of combining all added sources.
-    pub(crate) fn into_bytes(self) -> Vec<u8> {
+    pub(crate) fn into_bytes(mut self) -> Vec<u8> {
+        for (byte, operand) in self.bytes.iter_mut().zip(self.operand.unwrap_or_default()) {
+            *byte = match self.operation {
+                BitOperation::Diff => operand & !*byte,
+                BitOperation::AndOr => operand & *byte,
+                _ => *byte & !operand,
+            };
+        }
         self.bytes
     }
 }

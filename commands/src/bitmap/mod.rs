@@ -29,7 +29,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Bitmap.command("getbit", 3, Handler::Key(getbit))
         .flags("readonly fast").key_specs(&[key("RO access")]).arguments("key offset:integer").since("2.2.0")
         .summary("Read one bit; offsets beyond the end of the string read as 0"),
-    Group::Bitmap.command("bitcount", -2, Handler::Key(|_, _| Ok(KeyOp::read(bitcount))))
+    Group::Bitmap.command("bitcount", -2, Handler::Key(|args, _| parse_count_range(args).map(|_| KeyOp::read(bitcount))))
         .flags("readonly").key_specs(&[key("RO access")])
         .arguments("key [range:(start:integer end:integer [unit:<BYTE|BIT>])]").since("2.6.0")
         .complexity("O(B) for B bytes in the range")
@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom").key_specs(&[keys(2, 0, 1, "OW update"), keys(3, -1, 1, "RO access")])
         .events('$', |log| log.replaced("set"))
         .lookups(Lookups::until_rejected(|record, now| string_of(record, now).is_ok()).only_if(|args| bit_operation(args).is_ok()))
-        .arguments("operation:<AND|OR|XOR|NOT> destkey:key key...").since("2.6.0")
+        .arguments("operation:<AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE> destkey:key key...").since("2.6.0")
         .complexity("O(K * B) for K source keys, the longest of which has B bytes")
         .summary("Compute AND, OR, XOR or NOT of strings, and write the result to the destination key"),
 ];
@@ -80,15 +80,13 @@ fn getbit<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
 
 /// `BITCOUNT key [start end [BYTE|BIT]]`. As in Redis, the range is not validated if the key does not exist.
 fn bitcount(record: &Record, args: Args<'_>, now: UnixMillis) -> CommandResult {
+    let (start, end, unit) = parse_count_range(args)?;
     with_string(record, now, |text| {
         let Some(text) = text else { return Ok(Reply::Integer(0)) };
-        let range = match args.len() {
-            2 => Some(BitRange::all(text.len())),
-            4 | 5 => match (parse_i64(args.arg(2))?, parse_i64(args.arg(3))?) {
-                (start, end) if is_backward(start, end) => None,
-                (start, end) => BitRange::resolve(text.len(), start, end, parse_unit(args, 4)?),
-            },
-            _ => return Err(CommandError::SYNTAX),
+        let range = if args.len() == 2 {
+            Some(BitRange::all(text.len()))
+        } else {
+            BitRange::resolve(text.len(), start, end, unit).filter(|_| !is_backward(start, end))
         };
         let count_ones = |(bytes, range)| bits::count_ones(&text.get(bytes), range);
         Ok(number(range.map(BitRange::byte_indexes_and_bit_range).map_or(0, count_ones)))
@@ -101,17 +99,12 @@ fn bitcount(record: &Record, args: Args<'_>, now: UnixMillis) -> CommandResult {
 /// returns the position of the first bit after the end of the string.
 fn bitpos<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
     // Reject invalid arguments before the key is read.
-    parse_searched_bit(args.arg(2))?;
+    parse_searched_bit(args.arg(2)).and(parse_search_range(args))?;
     Ok(KeyOp::read(|record, args, now| {
         let bit = parse_searched_bit(args.arg(2))?;
         with_string(record, now, |text| {
             let Some(text) = text else { return Ok(Reply::Integer(if bit { -1 } else { 0 })) };
-            if args.len() > 6 {
-                return Err(CommandError::SYNTAX);
-            }
-            let start = if args.len() > 3 { parse_i64(args.arg(3))? } else { 0 };
-            let unit = parse_unit(args, 5)?;
-            let end = if args.len() > 4 { Some(parse_i64(args.arg(4))?) } else { None };
+            let (start, end, unit) = parse_search_range(args)?;
             let Some(range) = BitRange::resolve(text.len(), start, end.unwrap_or(-1), unit) else {
                 return Ok(Reply::Integer(-1));
             };
@@ -156,6 +149,12 @@ async fn bitop(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
 fn bit_operation(args: Args<'_>) -> Result<BitOperation, CommandError> {
     match parse_text(args.arg(1)).ok_or(CommandError::SYNTAX)? {
         BitOperation::Not if args.len() != 4 => Err(BITOP_NOT_NEEDS_SINGLE_SOURCE),
+        BitOperation::Diff | BitOperation::Diff1 | BitOperation::AndOr if args.len() < 5 => {
+            Err(crate::error::text_error(format!(
+                "ERR BITOP {} must be called with at least two source keys.",
+                args.arg(1).to_ascii_uppercase().escape_ascii()
+            )))
+        }
         operation => Ok(operation),
     }
 }
@@ -196,4 +195,22 @@ fn parse_searched_bit(arg: &[u8]) -> Result<bool, CommandError> {
         1 => Ok(true),
         _ => Err(BAD_BIT_ARGUMENT),
     }
+}
+
+/// The start, end and unit of a `BITCOUNT`.
+fn parse_count_range(args: Args<'_>) -> Result<(i64, i64, RangeUnit), CommandError> {
+    match args.len() {
+        2 => Ok((0, -1, RangeUnit::Byte)),
+        4 | 5 => Ok((parse_i64(args.arg(2))?, parse_i64(args.arg(3))?, parse_unit(args, 4)?)),
+        _ => Err(CommandError::SYNTAX),
+    }
+}
+
+/// The start, end and unit of a `BITPOS`.
+fn parse_search_range(args: Args<'_>) -> Result<(i64, Option<i64>, RangeUnit), CommandError> {
+    if args.len() > 6 {
+        return Err(CommandError::SYNTAX);
+    }
+    let (start, unit) = (args.get(3).map_or(Ok(0), parse_i64)?, parse_unit(args, 5)?);
+    Ok((start, args.get(4).map(parse_i64).transpose()?, unit))
 }

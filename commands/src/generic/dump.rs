@@ -6,6 +6,7 @@ use gyre_rdb::{Error, Value};
 use gyre_storage::{SpillSpace, UnixMillis, ValueView};
 
 use crate::args::{is_keyword, parse_i64};
+use crate::bloom::filter::Filter;
 use crate::dump::{CollectionBuilder, check_restorable, long_dump_reply, to_rdb};
 use crate::environment::{offload, read_pages};
 use crate::error::{CommandError, CommandResult, text_error};
@@ -69,13 +70,29 @@ async fn dump(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
         // A transaction moves to a node that stores the collection.
         _ => return Err(CommandError::NeedsOffload),
     };
+    dump_record(cx, record, cx.can_defer_reply()).await
+}
+
+/// The reply to `DUMP` for the complete `record`. Unless `may_defer` is set, it must fit in the memory budget.
+pub async fn dump_record(
+    cx: &dyn DynKeyspace,
+    record: gyre_storage::Record,
+    may_defer: bool,
+) -> CommandResult {
     let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
     let encode = |value: Value| Reply::Bulk(gyre_rdb::dump(&value));
     if let Some(text) = ValueView::text(view) {
         return Ok(encode(Value::String(text.into_owned())));
     }
-    if record.bytes() > cx.spill_space().inline_bytes_max() && cx.can_defer_reply() {
+    // A Bloom filter is stored without its empty blocks.
+    let key = collection_of(&record, cx);
+    let _filter = Footprint::for_expansion(
+        cx,
+        read_pages(cx, &[], move |_| Ok(2 * Filter::read(&key).bytes())).await?,
+        0,
+    )?;
+    if record.bytes() > cx.spill_space().inline_bytes_max() && may_defer {
         return Ok(
             long_dump_reply(collection_of(&record, cx)).map_or(Reply::Null, |reply| cx.defer_reply(reply))
         );
@@ -202,6 +219,9 @@ fn decode(
             Ok(collection) if collection.elements.len() == 0 => Err(BAD_DATA),
             decoded => Ok(decoded),
         },
+        Err(Error::Unsupported(value)) => {
+            Err(text_error(format!("ERR Bad data format: Gyre does not support {value}")))
+        }
         Err(Error::Checksum) => Err(BAD_CHECKSUM),
         _ => Err(BAD_DATA),
     }

@@ -40,7 +40,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Count how many of the named keys are present"),
     Group::Generic.command("type", 2, Handler::Key(|_, _| Ok(KeyOp::read_metadata(type_of))))
         .flags("readonly fast").key_specs(&[key("RO")]).arguments("key").since("1.0.0")
-        .summary("Report the type of a key's value: string, hash, list, set, zset, stream or none"),
+        .summary("Report the type of a key's value: string, hash, list, set, zset, stream, ReJSON-RL, MBbloom-- or none"),
     Group::Generic.command("touch", -2, Handler::EachKey(|| KeyOp::read_metadata(count_existing)))
         .flags("readonly fast").key_specs(&[keys(1, -1, 1, "RO")])
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
@@ -168,7 +168,8 @@ async fn write_copy(
         Some(ValueView::Elements(kind)) => {
             // For a large collection, `read_summary` may have omitted the elements, which are needed now.
             let record = if record.is_summary() { cx.read(from.0, from.1).await? } else { record.clone() };
-            let elements = record.elements().expect("the key holds a collection").scan_collection(kind);
+            let elements =
+                crate::order::scan_for_copy(record.elements().expect("the key holds a collection"), kind);
             let collection = NewCollection { kind, elements };
             let only_if_absent = condition == SetCondition::Nx;
             replace(cx, to, only_if_absent, expiry, collection).await?

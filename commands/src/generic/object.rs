@@ -5,13 +5,14 @@ use gyre_storage::{
     EMBSTR_BYTES_MAX, Element, ElementKind, Record, StringEncoding, UnixMillis, ValueView, parse_integer,
 };
 
-use crate::args::{is_keyword, parse_i64};
+use crate::args::{is_keyword, magnitude, parse_i64};
 use crate::collection::CollectionCommand;
+use crate::environment::ENCODING_LIMITS;
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::spec::key_spec::keys;
-use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};
 use crate::value::collection_of;
 
 #[rustfmt::skip]
@@ -22,6 +23,9 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .with(Traits::NO_KEY_MISS)
         .arguments("key [SAMPLES count:integer]").since("4.0.0")
         .summary("Report roughly how many bytes a key takes in one replica's row cache; SAMPLES is ignored"),
+    Group::Server.command("memory|stats", 2, Handler::Server(ServerCommand::MemoryStats))
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]).since("4.0.0")
+        .summary("Report this node's memory usage, and the cluster's number of keys in this database"),
     Group::Server.help("memory|help").since("4.0.0"),
     Group::Generic.container("object").since("2.2.3").summary("Show metadata about a key's value"),
     Group::Generic.command("object|encoding", 3,
@@ -35,7 +39,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO")]).tips(&["nondeterministic_output"])
         .with(Traits::NO_KEY_MISS)
         .arguments("key").since("4.0.0")
-        .summary("Reply with an error if the key exists, because Gyre does not expose access frequencies"),
+        .summary("Report how often this node has recently seen the key read, if it evicts by frequency"),
     Group::Generic.command("object|idletime", 3,
         Handler::Keys(|cx, args| Box::pin(object(cx, args, ObjectSubcommand::IdleTime))))
         .flags("readonly").key_specs(&[keys(2, 0, 1, "RO")]).tips(&["nondeterministic_output"])
@@ -53,8 +57,12 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 
 /// The internal command `gyre.encoding`: `OBJECT ENCODING` of a collection. It can run on the key's primary,
 /// so that a large collection need not be transferred.
-pub(crate) const ENCODING: CollectionCommand = CollectionCommand::internal("gyre.encoding", |key, _| {
-    let encoding = collection_encoding(key);
+pub(crate) const ENCODING: CollectionCommand = CollectionCommand::internal("gyre.encoding", |key, args| {
+    let limits = args.first().and_then(|limits| limits.as_chunks().0.first_chunk());
+    let encoding = collection_encoding(
+        key,
+        limits.map_or(ENCODING_LIMITS.map(|(_, default)| default), |limits| limits.map(i64::from_le_bytes)),
+    );
     Ok(if encoding.is_empty() { Reply::Null } else { Reply::bulk(encoding.as_bytes()) })
 });
 
@@ -69,6 +77,8 @@ const CACHE_ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The largest list that Redis stores as a single listpack, in bytes.
 const LISTPACK_BYTES_MAX: usize = 8 << 10;
+/// Caps the configured limits, because the elements are examined on an event loop.
+const COMPACT_LEN_MAX: usize = 16 << 10;
 
 /// A subcommand of `OBJECT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +103,8 @@ async fn object(cx: &dyn DynKeyspace, args: &OwnedArgs, subcommand: ObjectSubcom
     Ok(match subcommand {
         // The encoding depends on the elements, which the summary of a large collection omits.
         ObjectSubcommand::Encoding if record.is_summary() && record.collection_kind(now).is_some() => {
-            cx.query(ENCODING, args.get(2), &[]).await?
+            cx.query(ENCODING, args.get(2), &[cx.encoding_limits().map(i64::to_le_bytes).as_flattened()])
+                .await?
         }
         // Avoid assembling a long string from its chunks.
         ObjectSubcommand::Encoding if record.text(now).is_some_and(|text| text.len() > EMBSTR_BYTES_MAX) => {
@@ -101,9 +112,11 @@ async fn object(cx: &dyn DynKeyspace, args: &OwnedArgs, subcommand: ObjectSubcom
         }
         ObjectSubcommand::Encoding => Reply::text(match record.view(now).and_then(ValueView::text) {
             Some(value) => string_encoding(&value, record.encoding(now)),
-            None => collection_encoding(&collection_of(&record, cx)),
+            None => collection_encoding(&collection_of(&record, cx), cx.encoding_limits()),
         }),
-        ObjectSubcommand::Frequency => return Err(FREQUENCY_NOT_TRACKED),
+        ObjectSubcommand::Frequency => {
+            Reply::Integer(cx.access_frequency(args.get(2)).ok_or(FREQUENCY_NOT_TRACKED)?.into())
+        }
         ObjectSubcommand::IdleTime => Reply::Integer(idle_seconds(&record, now)),
         ObjectSubcommand::RefCount => Reply::Integer(1),
     })
@@ -135,7 +148,9 @@ fn string_encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'s
 
 /// The encoding that Redis would use for these elements, with its default `*-max-listpack-*` settings.
 /// Returns an empty string if the key holds no collection.
-fn collection_encoding(elements: &KeyView) -> &'static str {
+fn collection_encoding(elements: &KeyView, [list_size, limits @ ..]: [i64; 8]) -> &'static str {
+    let [hash_len, hash_bytes, intset_len, set_len, set_bytes, zset_len, zset_bytes] =
+        limits.map(|limit| magnitude(limit).min(COMPACT_LEN_MAX));
     let Some(kind) = ElementKind::TYPES.into_iter().find(|kind| elements.len(*kind) > 0) else { return "" };
     let element_bytes = |element: &Element| element.name().len().max(element.value().len());
     let fits_in_listpack = |count_max, bytes_max| {
@@ -143,23 +158,37 @@ fn collection_encoding(elements: &KeyView) -> &'static str {
         elements.len(kind) <= count_max && element_iter.all(|element| element_bytes(element) <= bytes_max)
     };
     match kind {
-        ElementKind::Hash if fits_in_listpack(512, 64) => "listpack",
+        ElementKind::Hash if fits_in_listpack(hash_len, hash_bytes) => {
+            if elements.has_expiring_fields() {
+                "listpackex"
+            } else {
+                "listpack"
+            }
+        }
         ElementKind::Hash => "hashtable",
-        ElementKind::Set if elements.len(kind) <= 512 && all_integers(elements) => "intset",
-        ElementKind::Set if fits_in_listpack(128, 64) => "listpack",
+        ElementKind::Set if elements.len(kind) <= intset_len && all_integers(elements) => "intset",
+        ElementKind::Set if fits_in_listpack(set_len, set_bytes) => "listpack",
         ElementKind::Set => "hashtable",
-        ElementKind::SortedSet if fits_in_listpack(128, 64) => "listpack",
+        ElementKind::SortedSet if fits_in_listpack(zset_len, zset_bytes) => "listpack",
         ElementKind::SortedSet => "skiplist",
-        ElementKind::List if is_short_list(elements) => "listpack",
+        ElementKind::List
+            if (list_size < 0 || elements.len(kind) <= magnitude(list_size).max(1))
+                && is_short_list(elements, list_size) =>
+        {
+            "listpack"
+        }
         ElementKind::List => "quicklist",
         ElementKind::Stream | ElementKind::StreamEntry => "stream",
+        ElementKind::Json | ElementKind::Bloom => "raw",
         ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch => "",
     }
 }
 
-fn is_short_list(list: &KeyView) -> bool {
+fn is_short_list(list: &KeyView, size: i64) -> bool {
+    let bytes_max =
+        if size < 0 { (LISTPACK_BYTES_MAX / 4) << magnitude(size).min(5) } else { LISTPACK_BYTES_MAX };
     let subtract = |bytes_left: usize, element: Element| bytes_left.checked_sub(element.value().len().max(1));
-    list.scan_all(ElementKind::List).try_fold(LISTPACK_BYTES_MAX, subtract).is_some()
+    list.scan_all(ElementKind::List).try_fold(bytes_max, subtract).is_some()
 }
 
 fn all_integers(set: &KeyView) -> bool {

@@ -164,7 +164,7 @@ async fn look_up(
                 }
                 Some(field) => {
                     let fields = crate::operation::key_view(record, cx.now(), 0);
-                    fields.get(ElementKind::Hash, field).map(|field| field.value().to_vec())
+                    fields.field(field).map(|field| field.value().to_vec())
                 }
             };
             footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;

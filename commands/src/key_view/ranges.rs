@@ -10,6 +10,8 @@ use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 
 /// The [scan limit](with_scan_limit) of a search on a key's primary, which allows for about ten milliseconds.
 const SEARCHED_LEAVES_MAX: usize = 4_096;
+/// The same limit for a scan that keeps its elements, because an event loop cannot spill them to disk.
+const BUFFERED_LEAVES_MAX: usize = 64;
 
 impl KeyView {
     /// Lifts the limits that protect an event loop, and lets the command keep intermediate results in `space`.
@@ -20,6 +22,11 @@ impl KeyView {
 
     pub(crate) fn spill_space(&self) -> SpillSpace {
         self.spill_space.clone().unwrap_or_default()
+    }
+
+    /// Fails with [`CommandError::NeedsOffload`] if the command runs on an event loop.
+    pub(crate) fn require_offload(&self) -> Result<(), CommandError> {
+        self.spill_space.as_ref().map(drop).ok_or(CommandError::NeedsOffload)
     }
 
     pub(crate) fn has_changes(&self) -> bool {
@@ -120,7 +127,7 @@ impl KeyView {
     ) -> CommandResult {
         let is_on_event_loop = self.spill_space.is_none();
         let reply = if self.defers_long_reply && self.is_paged() && is_on_event_loop {
-            with_scan_limit(SEARCHED_LEAVES_MAX, || compute(self)).ok_or(CommandError::LongReply)?
+            with_scan_limit(BUFFERED_LEAVES_MAX, || compute(self)).ok_or(CommandError::LongReply)?
         } else {
             compute(self)
         };

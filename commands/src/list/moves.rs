@@ -30,7 +30,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .deprecated("6.2.0", "`LMOVE ... RIGHT LEFT`")
         .summary("Transfer one value atomically from the source's tail to the destination's head"),
     Group::List.command("blmove", 6, Handler::Keys(|cx, args| Box::pin(blocking_move(cx, args, lmove))))
-        .flags("write denyoom noscript blocking")
+        .flags("write denyoom blocking")
         .key_specs(&[key("RW access delete"), keys(2, 0, 1, "RW insert")])
         .with(Traits::MULTI_STEP)
         .events('l', |log| log.element_moved(log.arg_is(3, "LEFT"), log.arg_is(4, "LEFT")))
@@ -39,7 +39,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Like LMOVE, but wait up to a timeout while the source is empty"),
     Group::List.command("brpoplpush", 4,
         Handler::Keys(|cx, args| Box::pin(blocking_move(cx, args, rpoplpush))))
-        .flags("write denyoom noscript blocking")
+        .flags("write denyoom blocking")
         .key_specs(&[key("RW access delete"), keys(2, 0, 1, "RW insert")])
         .with(Traits::MULTI_STEP).events('l', |log| log.element_moved(false, true))
         .arguments("source:key destination:key timeout:double").since("2.2.0")
@@ -86,7 +86,8 @@ async fn blocking_move(
 ) -> CommandResult {
     let timeout = parse_timeout(args.get(args.len().saturating_sub(1)))?;
     let attempt = async || Ok(Some(run(cx, args).await?).filter(|reply| *reply != Reply::Null));
-    let wait = Wait { keys: &[args.get(1)], kind: ElementKind::List, group: None, timeout };
+    let wait =
+        Wait { keys: &[args.get(1)], kind: ElementKind::List, group: None, timeout, poll_interval: None };
     // As in Redis, a timeout yields a null array. In a transaction, the command replies like `LMOVE`.
     let empty_reply = if cx.is_in_transaction() { Reply::Null } else { Reply::NullArray };
     Ok(cx.serve_blocking(args, Some(wait), &|| Box::pin(attempt())).await?.unwrap_or(empty_reply))

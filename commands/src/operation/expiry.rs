@@ -42,7 +42,7 @@ fn row_with_expiry(live_value: LiveValue<'_>, at: Option<UnixMillis>, now: UnixM
 }
 
 /// Whether `condition` allows changing the expiry from `current_expiry` to `at`.
-pub(super) fn is_satisfied(
+pub(crate) fn is_satisfied(
     condition: ExpireCondition,
     current_expiry: Option<UnixMillis>,
     at: UnixMillis,

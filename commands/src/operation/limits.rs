@@ -76,7 +76,9 @@ pub fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError> {
             | ElementKind::SortedSet
             | ElementKind::List
             | ElementKind::Stream
-            | ElementKind::StreamEntry => {
+            | ElementKind::StreamEntry
+            | ElementKind::Json
+            | ElementKind::Bloom => {
                 check_collection(name, 1)?;
             }
         }

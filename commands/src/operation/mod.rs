@@ -22,7 +22,7 @@ pub mod context;
 pub(crate) mod counter;
 mod edit;
 pub(crate) mod elements;
-mod expiry;
+pub(crate) mod expiry;
 pub mod limits;
 pub(crate) mod reply_codec;
 mod set;
@@ -84,7 +84,7 @@ pub enum ExpiryChange {
 
 impl ExpiryChange {
     /// The expiry that a key has after this change, if its expiry was `current` before.
-    fn apply(self, current: Option<UnixMillis>) -> Option<UnixMillis> {
+    pub(crate) fn apply(self, current: Option<UnixMillis>) -> Option<UnixMillis> {
         match self {
             ExpiryChange::Keep => current,
             ExpiryChange::Clear => None,

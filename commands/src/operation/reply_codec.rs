@@ -6,7 +6,7 @@ use gyre_storage::wire::{Malformed, Reader, put_length_prefixed, put_varint};
 
 /// Maximum nesting depth of a reply that is being decoded. No valid reply is deeper, so the limit rejects
 /// only malicious input.
-const DEPTH_MAX: usize = 8;
+const DEPTH_MAX: usize = 160;
 
 /// Appends `reply` to `out`. Panics if it has a type that collection commands do not return, such as a push.
 pub(crate) fn encode(reply: &Reply, out: &mut Vec<u8>) {
@@ -22,6 +22,11 @@ pub(crate) fn encode(reply: &Reply, out: &mut Vec<u8>) {
         Reply::Set(_) => 8,
         Reply::Pairs(_) => 9,
         Reply::Decimal(_) => 10,
+        Reply::Boolean(false) => 11,
+        Reply::Boolean(true) => 12,
+        Reply::Simple(_) => 13,
+        Reply::Error(_) => 14,
+        Reply::ByProtocol(_) => 15,
         other => unreachable!("no collection command returns {other:?}"),
     });
     match reply {
@@ -36,6 +41,8 @@ pub(crate) fn encode(reply: &Reply, out: &mut Vec<u8>) {
             put_varint(out, pairs.len() as u64);
             pairs.iter().flat_map(|(name, value)| [name, value]).for_each(|item| encode(item, out));
         }
+        Reply::Simple(text) | Reply::Error(text) => put_length_prefixed(out, text.as_bytes()),
+        Reply::ByProtocol(replies) => replies.iter().for_each(|reply| encode(reply, out)),
         _ => {}
     }
 }
@@ -67,8 +74,20 @@ fn read(reader: &mut Reader<'_>, levels_left: usize) -> Result<Reply, Malformed>
         8 => Reply::Set(items(reader)?),
         9 => Reply::Pairs(pairs(reader)?),
         10 => Reply::Decimal(reader.length_prefixed()?.to_vec()),
+        11 => Reply::Boolean(false),
+        12 => Reply::Boolean(true),
+        13 => Reply::simple(read_line(reader)?),
+        14 => Reply::error(read_line(reader)?),
+        15 => Reply::ByProtocol(Box::new([item(reader)?, item(reader)?])),
         _ => return Err(Malformed),
     })
+}
+
+fn read_line(reader: &mut Reader<'_>) -> Result<String, Malformed> {
+    String::from_utf8(reader.length_prefixed()?.to_vec())
+        .ok()
+        .filter(|text| !text.contains(['\r', '\n']))
+        .ok_or(Malformed)
 }
 
 #[cfg(test)]

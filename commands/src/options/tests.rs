@@ -8,7 +8,7 @@ fn split_args(text: &'static str) -> impl Iterator<Item = &'static [u8]> {
     text.split(' ').filter(|arg| !arg.is_empty()).map(str::as_bytes)
 }
 
-fn set_options(text: &'static str) -> Result<SetOptions, CommandError> {
+fn set_options(text: &'static str) -> Result<SetOptions<'static>, CommandError> {
     parse_set(split_args(text), NOW)
 }
 
@@ -21,7 +21,12 @@ fn set_options_combine_as_in_redis() {
     assert_eq!(set_options(""), Ok(SetOptions::default()));
     assert_eq!(
         set_options("nX Ex 10 gEt"),
-        Ok(SetOptions { condition: SetCondition::Nx, expiry: expires_at(1_010_000), get: true })
+        Ok(SetOptions {
+            condition: SetCondition::Nx,
+            expiry: expires_at(1_010_000),
+            get: true,
+            ..SetOptions::default()
+        })
     );
     assert_eq!(set_options("px 5").unwrap().expiry, expires_at(1_000_005));
     assert_eq!(set_options("exat 5 xx").unwrap().expiry, expires_at(5_000));
@@ -117,8 +122,11 @@ fn the_options_and_the_cursor_of_scan_are_validated() {
     }
     assert_eq!(parse_scan(split_args("count x")), Err(CommandError::NOT_AN_INTEGER));
     assert_eq!(parse_cursor(b"18446744073709551615"), Ok(u64::MAX));
-    assert_eq!((parse_cursor(b""), parse_cursor(b"-1"), parse_cursor(b"+7")), (Ok(0), Ok(u64::MAX), Ok(7)));
-    for text in [&b"x"[..], b"-", b" 1", b"1x", b"18446744073709551616"] {
+    assert_eq!(
+        (parse_cursor(b""), parse_cursor(b"-1"), parse_cursor(b"+7")),
+        (Err(BAD_CURSOR), Err(BAD_CURSOR), Ok(7))
+    );
+    for text in [&b"x"[..], b"-", b"1 ", b"1x", b"18446744073709551616"] {
         assert_eq!(parse_cursor(text), Err(BAD_CURSOR));
     }
 }

@@ -1,7 +1,8 @@
 //! The specs of the server administration commands, such as `INFO`, `CONFIG` and `FLUSHALL`.
 //! `src/client/handlers.rs` maps them to their handlers.
 
-use crate::spec::{CommandSpec, Group, Handler, ServerCommand};
+use crate::spec::key_spec::MIGRATED_KEYS;
+use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -55,4 +56,32 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Server.command("debug", -2, Handler::Server(ServerCommand::Debug))
         .flags("admin noscript loading stale").arguments("subcommand [argument...]").since("1.0.0")
         .summary("Reply with an error, because Gyre supports no DEBUG subcommands"),
+    Group::Server.command("save", 1, Handler::Server(ServerCommand::Save))
+        .flags("admin noscript no_async_loading no_multi").with(Traits::LATENCY_EXEMPT).since("1.0.0")
+        .summary("Back up the whole cluster to backup-location, and wait until that is done"),
+    Group::Server.command("bgsave", -1, Handler::Server(ServerCommand::Bgsave))
+        .flags("admin noscript no_async_loading").arguments("[SCHEDULE]").since("1.0.0")
+        .summary("Start a backup of the whole cluster to backup-location"),
+    Group::Server.command("lastsave", 1, Handler::Server(ServerCommand::Lastsave))
+        .flags("loading stale fast").acl("admin dangerous").tips(&["nondeterministic_output"]).since("1.0.0")
+        .summary("Report the Unix time of the last backup, or 0 if there was none"),
+    Group::Server.command("shutdown", -1, Handler::Server(ServerCommand::Shutdown))
+        .flags("admin noscript loading stale no_multi allow_busy").arguments("[save-selector:<NOSAVE|SAVE>] [NOW] [FORCE] [SAFE] [ABORT]").since("1.0.0")
+        .summary("Stop this node as SIGTERM does; with SAFE, only if every key keeps its quorum"),
+    Group::Server.command("role", 1, Handler::Server(ServerCommand::Role))
+        .flags("noscript loading stale fast").acl("admin dangerous").since("2.8.12")
+        .summary("Reply that this node is a master, because every node accepts writes"),
+    Group::Server.command("sentinel", -2, Handler::Server(ServerCommand::Sentinel))
+        .flags("noscript loading stale").acl("connection").arguments("subcommand:<MASTERS|MASTER|GET-MASTER-ADDR-BY-NAME|SENTINELS|REPLICAS|SLAVES|CKQUORUM|MYID> [master-name]").since("2.8.4")
+        .summary("Direct a Sentinel client to a healthy node"),
+    Group::Generic.command("migrate", -6, Handler::Server(ServerCommand::Migrate))
+        .flags("write noscript no_multi movablekeys").acl("keyspace dangerous").key_specs(&[MIGRATED_KEYS])
+        .with(Traits::BARRIER).with(Traits::EXTERNAL).events('g', |log| log.replaced("del"))
+        .arguments("host port:integer key destination-db:integer timeout:integer [COPY] [REPLACE] [authentication:<AUTH password|AUTH2 credentials:(username password)>] [KEYS key...]").since("2.6.0")
+        .summary("Send keys to another server, and delete each unless it has changed in the meantime"),
+    Group::Server.container("module").since("4.0.0").summary("Show the built-in counterparts of Redis modules"),
+    Group::Server.command("module|list", 2, Handler::Server(ServerCommand::ModuleList))
+        .flags("admin noscript").tips(&["nondeterministic_output_order"]).since("4.0.0")
+        .summary("List the Redis modules whose commands are built in"),
+    Group::Server.help("module|help").since("5.0.0"),
 ];

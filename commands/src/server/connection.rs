@@ -71,7 +71,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("End the blocking command of another client of this node, either with a timeout reply or with an error"),
     Group::Connection.command("client|kill", -3, Handler::Server(ServerCommand::ClientKill))
         .flags("admin noscript loading stale").with(Traits::KEEPS_CACHING_OVERRIDE)
-        .arguments("filter:<ip-port|new-format:<[ID client-id:integer]|[TYPE type:<NORMAL|MASTER|SLAVE|REPLICA|PUBSUB>]|[USER username]|[ADDR ip-port]|[LADDR ip-port]|[SKIPME yes/no:<YES|NO>]>...>")
+        .arguments("filter:<ip-port|new-format:<[ID client-id:integer]|[TYPE type:<NORMAL|MASTER|SLAVE|REPLICA|PUBSUB>]|[USER username]|[ADDR ip-port]|[LADDR ip-port]|[MAXAGE maxage:integer]|[SKIPME yes/no:<YES|NO>]>...>")
         .since("2.4.0").complexity("O(N) for N clients of the node")
         .summary("Disconnect the clients of this node that match the given address or filters"),
     Group::Connection.command("client|reply", 3, Handler::Server(ServerCommand::ClientReply))
@@ -101,6 +101,15 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Connection.command("client|getredir", 2, Handler::Server(ServerCommand::ClientGetredir))
         .flags("noscript loading stale").with(Traits::KEEPS_CACHING_OVERRIDE).since("6.0.0")
         .summary("Show the REDIRECT target of CLIENT TRACKING: 0 if there is none, -1 if tracking is off"),
+    Group::Connection.command("client|pause", -3, Handler::Server(ServerCommand::ClientPause))
+        .flags("admin noscript loading stale").with(Traits::KEEPS_CACHING_OVERRIDE).arguments("timeout:integer [mode:<WRITE|ALL>]").since("3.0.0")
+        .summary("Delay the commands or writes of this node's clients; other nodes continue to serve all keys"),
+    Group::Connection.command("client|unpause", 2, Handler::Server(ServerCommand::ClientUnpause))
+        .flags("admin noscript loading stale").with(Traits::KEEPS_CACHING_OVERRIDE).since("6.2.0")
+        .summary("End a pause early"),
+    Group::Connection.command("client|capa", -3, Handler::Server(ServerCommand::ClientCapa))
+        .flags("noscript loading stale").with(Traits::KEEPS_CACHING_OVERRIDE).arguments("capability...").since("8.0.0")
+        .summary("Accept a Valkey client's capabilities; none has an effect, because Gyre never redirects"),
     Group::Connection.help("client|help").with(Traits::KEEPS_CACHING_OVERRIDE).since("5.0.0"),
     Group::Gyre.command("consistency", -1, Handler::Server(ServerCommand::Consistency))
         .flags("noscript loading stale fast").acl("connection")

@@ -72,6 +72,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("noscript allow_busy").tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .since("7.0.0").complexity("O(N) for N nodes")
         .summary("Same as SCRIPT KILL"),
+    Group::Scripting.command("function|dump", 2, Handler::Server(ServerCommand::FunctionDump))
+        .flags("noscript").since("7.0.0")
+        .summary("Export all libraries in Redis's binary format"),
+    Group::Scripting.command("function|restore", -3, Handler::Server(ServerCommand::FunctionRestore))
+        .flags("write denyoom noscript").tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .arguments("serialized-value [policy:<FLUSH|APPEND|REPLACE>]").since("7.0.0")
+        .summary("Load the libraries of a FUNCTION DUMP, all or none"),
     Group::Scripting.help("function|help").since("7.0.0"),
     Group::Scripting.container("script").since("2.6.0")
         .summary("Manage the Lua scripts that EVALSHA uses"),
@@ -91,5 +98,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("noscript allow_busy").tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .since("2.6.0").complexity("O(N) for N nodes")
         .summary("Abort all running scripts and functions in the cluster, and discard their writes"),
+    Group::Scripting.command("script|show", 3, Handler::Server(ServerCommand::ScriptShow))
+        .flags("noscript stale").arguments("sha1").since("8.0.0")
+        .summary("Show the source code of a script"),
     Group::Scripting.help("script|help").since("5.0.0"),
 ];

@@ -31,7 +31,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         Handler::combine(|args| key_positions(args, "zunion", None), |keys, args| combine_and_reply(keys, args, Union)))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
         .lookups(Lookups::ANY_SETS)
-        .arguments("numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]")
+        .arguments("numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX|COUNT>] [WITHSCORES]")
         .since("6.2.0").complexity("O(N log N) for a total of N members across all keys")
         .summary("List the members that occur in at least one of the sorted sets, with their scores weighted and aggregated"),
     Group::SortedSet.command("zunionstore", -4,
@@ -39,7 +39,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom movablekeys").key_specs(&[key("OW update"), counted_keys(2, "RO access")])
         .events('z', |log| log.replaced("zunionstore"))
         .lookups(Lookups::ANY_SETS)
-        .arguments("destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]")
+        .arguments("destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX|COUNT>]")
         .since("2.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run ZUNION, and overwrite the destination key with the result"),
@@ -47,7 +47,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         Handler::join(Smallest, |args| key_positions(args, "zinter", None), |keys, args| combine_and_reply(keys, args, Intersection)))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
         .lookups(Lookups::ANY_SETS)
-        .arguments("numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]")
+        .arguments("numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX|COUNT>] [WITHSCORES]")
         .since("6.2.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("List the members that all of the sorted sets have in common, with their scores weighted and aggregated"),
@@ -56,7 +56,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom movablekeys").key_specs(&[key("OW update"), counted_keys(2, "RO access")])
         .events('z', |log| log.replaced("zinterstore"))
         .lookups(Lookups::ANY_SETS)
-        .arguments("destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]")
+        .arguments("destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX|COUNT>]")
         .since("2.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run ZINTER, and overwrite the destination key with the result"),
@@ -187,7 +187,7 @@ fn combine(
     let sources = to_sources(keys)?;
     let (mut weights, mut aggregate, mut with_scores): (_, Aggregate, _) =
         (vec![1.0; keys.len()], sum, false);
-    let allows_weights = operation != Difference;
+    let (allows_weights, mut ignores_scores) = (operation != Difference, false);
     while let Some((option, remaining_args)) = options.split_first() {
         options = match remaining_args {
             _ if allows_weights && remaining_args.len() >= keys.len() && is_keyword(option, "weights") => {
@@ -197,8 +197,9 @@ fn combine(
                 remaining_args
             }
             [name, remaining_args @ ..] if allows_weights && is_keyword(option, "aggregate") => {
+                ignores_scores = is_keyword(name, "count");
                 aggregate = match name {
-                    _ if is_keyword(name, "sum") => sum,
+                    _ if ignores_scores || is_keyword(name, "sum") => sum,
                     _ if is_keyword(name, "min") => |one, other| if other < one { other } else { one },
                     _ if is_keyword(name, "max") => |one, other| if other > one { other } else { one },
                     _ => return Err(CommandError::SYNTAX),
@@ -215,7 +216,7 @@ fn combine(
     let mut weighted: Vec<WeightedSource> = sources
         .iter()
         .zip(weights)
-        .map(|(source, weight)| WeightedSource { source: *source, weight })
+        .map(|(source, weight)| WeightedSource { source: *source, weight, ignores_scores })
         .collect();
     // Sort the sources from smallest to largest, as Redis does. The order in which scores are summed affects
     // floating-point rounding, so another order could give a different result than in Redis.
@@ -250,16 +251,22 @@ fn score_of(member: &Element) -> f64 {
 struct WeightedSource<'a> {
     source: SourceKey<'a>,
     weight: f64,
+    /// `AGGREGATE COUNT`: each member counts as having the score 1.
+    ignores_scores: bool,
 }
 
 impl WeightedSource<'_> {
+    fn weighted(&self, member: &Element) -> f64 {
+        if self.ignores_scores { self.weight } else { self.weight * score_of(member) }
+    }
+
     fn members(self) -> impl Iterator<Item = (Element, f64)> {
-        self.source.iter().map(move |member| (member.clone(), nan_to_zero(self.weight * score_of(&member))))
+        self.source.iter().map(move |member| (member.clone(), nan_to_zero(self.weighted(&member))))
     }
 
     /// The weighted score of `member` in this source, if it is present.
     fn score(self, member: &Element) -> Option<f64> {
-        self.source.get(member).map(|member| self.weight * score_of(&member))
+        self.source.get(member).map(|member| self.weighted(&member))
     }
 }
 

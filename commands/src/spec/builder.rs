@@ -61,6 +61,8 @@ impl Group {
             Self::Bitmap => Categories::BITMAP,
             Self::Connection => Categories::CONNECTION,
             Self::Generic => Categories::KEYSPACE,
+            Self::Bloom => Categories::BLOOM,
+            Self::Json => Categories::JSON,
             Self::Geo => Categories::GEO,
             Self::Hash => Categories::HASH,
             Self::Hyperloglog => Categories::HYPERLOGLOG,

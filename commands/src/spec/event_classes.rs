@@ -39,7 +39,7 @@ impl NotificationFlags {
 
     /// Whether any event is enabled that a command causes, unlike expiry (`x`) and eviction (`e`).
     pub fn has_command_events(self) -> bool {
-        self.is_enabled() && "g$lshztnm".chars().any(|class| self.contains(class))
+        self.is_enabled() && "g$lshztdnm".chars().any(|class| self.contains(class))
     }
 }
 

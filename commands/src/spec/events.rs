@@ -1,7 +1,7 @@
 //! Derives the keyspace events of a command from its arguments and from its keys before and after it has run.
 //!
 //! Each entry of the command table declares its events as an [`EventSpec`], usually with one call of an
-//! [`EventLog`] method. Names, classes and order are those of Redis 7.2, which `compat/key_events.py` checks.
+//! [`EventLog`] method. Names, classes and order are those of Redis 8.8, which `compat/key_events.py` checks.
 //! A *class* is a letter of `notify-keyspace-events`, such as `l` for lists.
 
 use gyre_protocol::{Args, Reply};
@@ -107,7 +107,7 @@ pub struct EventLog<'a> {
     /// The command's reply, which is not an error.
     pub reply: &'a Reply,
     keys: &'a [KeyTransition<'a>],
-    now: UnixMillis,
+    pub now: UnixMillis,
     class: char,
     events: Vec<KeyEvent<'a>>,
 }
@@ -140,6 +140,36 @@ impl<'a> EventLog<'a> {
     /// created, and `del` for a collection that has become empty.
     pub fn updated(&mut self, name: &'static str) {
         self.changed_keys().for_each(|key| self.push_update(key, name));
+    }
+
+    /// Like [`EventLog::updated`] for the first key, with several events, and even if the key is unchanged.
+    pub fn all(&mut self, names: impl IntoIterator<Item = &'static str>) {
+        let Some(key) = self.keys.first() else { return };
+        if !key.before.is_live(self.now) {
+            self.push(NEW_KEY, "new", key);
+        }
+        names.into_iter().for_each(|name| self.push(self.class, name, key));
+        if !key.after.is_live(self.now) {
+            self.push(GENERIC, "del", key);
+        }
+    }
+
+    /// Like [`EventLog::replaced`], followed by `expire` or `persist` if the key's expiry has changed.
+    pub fn replaced_with_expiry(&mut self, name: &'static str) {
+        for key in self.changed_keys() {
+            self.push_replacement(key, name);
+            let expiry = key.after.expiry(self.now);
+            if key.after.is_live(self.now) && expiry != key.before.expiry(self.now) {
+                self.push(GENERIC, if expiry.is_some() { "expire" } else { "persist" }, key);
+            }
+        }
+    }
+
+    /// Emits the event `name` for each key whose `length` has decreased.
+    pub fn shrunk(&mut self, name: &'static str, length: fn(&Elements) -> usize) {
+        self.changed_keys()
+            .filter(|key| key.after.elements().map(length) < key.before.elements().map(length))
+            .for_each(|key| self.push(self.class, name, key));
     }
 
     /// Emits only `new`, for each key that was created.
@@ -188,6 +218,16 @@ impl<'a> EventLog<'a> {
         }
     }
 
+    /// Like [`EventLog::strings_set`], in the order of `MSETEX`.
+    pub fn strings_set_after_expiry(&mut self, keeps_expiry: bool) {
+        self.strings_set(keeps_expiry);
+        for index in 1..self.events.len() {
+            if self.events.get(index).is_some_and(|event| event.name == "expire") {
+                self.events.swap(index - 1, index);
+            }
+        }
+    }
+
     /// Emits `expire` or `persist`, or `del` if an expiry in the past has deleted the key.
     pub fn expiry_changed(&mut self) {
         for key in self.changed_keys() {
@@ -225,8 +265,15 @@ impl<'a> EventLog<'a> {
 
     /// Emits `xadd`, followed by `xtrim` if the stream's `length` has not grown, which means that it was
     /// trimmed.
-    pub fn entry_added(&mut self, length: fn(&Elements) -> usize) {
+    pub fn entry_added(&mut self, length: fn(&Elements) -> usize, entries_added: fn(&Elements) -> u64) {
         for key in self.changed_keys() {
+            // A duplicate of an idempotent `XADD` changes only a statistic.
+            if (self.has_option(2, "IDMP") || self.has_option(2, "IDMPAUTO"))
+                && !key.after.is_summary()
+                && !key.has_grown(self.now, entries_added)
+            {
+                continue;
+            }
             self.push_update(key, "xadd");
             if !key.has_grown(self.now, length) {
                 self.push(self.class, "xtrim", key);

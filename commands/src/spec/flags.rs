@@ -38,6 +38,8 @@ named_flags! {
         KEYSPACE = 0, READ = 1, WRITE = 2, SET = 3, SORTEDSET = 4, LIST = 5, HASH = 6, STRING = 7, BITMAP = 8,
         HYPERLOGLOG = 9, GEO = 10, STREAM = 11, PUBSUB = 12, ADMIN = 13, FAST = 14, SLOW = 15, BLOCKING = 16,
         DANGEROUS = 17, CONNECTION = 18, TRANSACTION = 19, SCRIPTING = 20,
+        JSON = 21,
+        BLOOM = 22,
     }
 }
 

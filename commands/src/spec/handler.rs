@@ -3,14 +3,15 @@
 
 use futures_util::future::LocalBoxFuture;
 use gyre_protocol::{Args, OwnedArgs, Reply};
-use gyre_storage::{Record, UnixMillis};
+use gyre_storage::{Record, StringEncoding, UnixMillis};
+use std::borrow::Cow;
 
 use super::server_command::ServerCommand;
 use crate::collection::CollectionHandler;
 use crate::error::{CommandError, CommandResult};
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::{Combiner, KeyPositions, MultiKeyHandler, SourceScan};
-use crate::operation::{Rmw, RmwReply};
+use crate::operation::{ExpiryChange, Rmw, RmwReply};
 
 /// How a command is run, after its arity has been checked.
 #[derive(Clone, Copy)]
@@ -84,6 +85,18 @@ pub enum KeyOp<'a> {
     Write { value: &'a [u8], expiry: Option<UnixMillis> },
     /// A read-modify-write.
     Rmw { rmw: Rmw<'a>, reply: fn(RmwReply) -> Reply },
+    /// Reads the key, and may replace or delete it, in a transaction.
+    Update(UpdateFn),
+}
+
+type UpdateFn = for<'r> fn(&Record, Args<'r>, UnixMillis) -> Result<(StringUpdate<'r>, Reply), CommandError>;
+
+/// The write that a [`KeyOp::Update`] makes.
+#[derive(Debug)]
+pub enum StringUpdate<'a> {
+    Nothing,
+    Delete,
+    Set(Cow<'a, [u8]>, Option<StringEncoding>, ExpiryChange),
 }
 
 impl<'a> KeyOp<'a> {

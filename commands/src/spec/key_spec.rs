@@ -20,7 +20,7 @@ pub(crate) enum KeyLocation {
     /// `start + last`. A negative `last` counts from the end of the request, where -1 is the last argument.
     Range { start: usize, last: isize, step: usize },
     /// The argument at `count_index` gives the number of keys. The keys directly follow that argument.
-    Counted { count_index: usize },
+    Counted { count_index: usize, step: usize },
     /// One key, which directly follows `keyword`. The search for the keyword starts at index `from`.
     AfterKeyword { keyword: &'static str, from: usize },
     /// One key, after a `keyword` that may be anywhere among the options, as in `SORT … STORE key`. The
@@ -35,6 +35,8 @@ pub(crate) enum KeyLocation {
     /// The keys are not among the arguments. Their names are derived from stored data, as in
     /// `SORT … BY pattern`, which substitutes each element into the pattern.
     Derived,
+    /// The keys of `MIGRATE`: all arguments after the option `KEYS`, or else argument 3.
+    Migrate,
 }
 
 impl KeySpec {
@@ -48,12 +50,12 @@ impl KeySpec {
                 };
                 (start, last.map_or(0, |last| last + 1), step)
             }
-            KeyLocation::Counted { count_index } => {
+            KeyLocation::Counted { count_index, step } => {
                 let key_count = parse_i64(args.arg(count_index))
                     .and_then(|key_count| usize::try_from(key_count).ok())
                     .unwrap_or(0);
-                let end = (count_index + 1).saturating_add(key_count);
-                (count_index + 1, if end <= args.len() { end } else { 0 }, 1)
+                let end = (count_index + 1).saturating_add(key_count.saturating_mul(step));
+                (count_index + 1, if end <= args.len() { end } else { 0 }, step)
             }
             KeyLocation::AfterKeyword { keyword, from } => key_range_after(args, keyword, from),
             KeyLocation::AfterKeywordAnywhere { keyword } => key_range_after(args, keyword, 2),
@@ -67,6 +69,8 @@ impl KeySpec {
                 (first, first + (args.len() - first) / 2, 1)
             }
             KeyLocation::Derived => (0, 0, 1),
+            KeyLocation::Migrate => migrate_keys_option(args)
+                .map_or((3, args.len().min(4), 1), |index| (index + 1, args.len(), 1)),
         };
         // If `end` is before `start`, there are no keys.
         (start..end).step_by(step.max(1))
@@ -79,6 +83,7 @@ impl KeySpec {
 const OPERAND_COUNTS: &[(&str, usize)] = &[
     ("BLOCK", 1),
     ("BY", 1),
+    ("CLAIM", 1),
     ("COUNT", 1),
     ("GET", 1),
     ("GROUP", 2),
@@ -114,7 +119,12 @@ pub(crate) const fn keys(start: usize, last: isize, step: usize, flags: &'static
 
 /// A key spec with [`KeyLocation::Counted`].
 pub(crate) const fn counted_keys(count_index: usize, flags: &'static str) -> KeySpec {
-    KeySpec { location: KeyLocation::Counted { count_index }, flags: KeyFlags::parse(flags) }
+    KeySpec { location: KeyLocation::Counted { count_index, step: 1 }, flags: KeyFlags::parse(flags) }
+}
+
+/// Like [`counted_keys`], for keys that are each followed by a value.
+pub(crate) const fn counted_pairs(count_index: usize, flags: &'static str) -> KeySpec {
+    KeySpec { location: KeyLocation::Counted { count_index, step: 2 }, flags: KeyFlags::parse(flags) }
 }
 
 /// A key spec with [`KeyLocation::AfterKeyword`].
@@ -140,6 +150,25 @@ pub(crate) const fn derived_keys(flags: &'static str) -> KeySpec {
 /// The key spec of a single key in argument 1.
 pub(crate) const fn key(flags: &'static str) -> KeySpec {
     keys(1, 0, 1, flags)
+}
+
+/// The key spec of `MIGRATE`.
+pub(crate) const MIGRATED_KEYS: KeySpec =
+    KeySpec { location: KeyLocation::Migrate, flags: KeyFlags::parse("RW access delete") };
+
+fn migrate_keys_option(args: Args<'_>) -> Option<usize> {
+    let next = |&index: &usize| {
+        Some(
+            index
+                + ["auth", "auth2"]
+                    .iter()
+                    .position(|name| is_keyword(args.arg(index), name))
+                    .map_or(1, |position| position + 2),
+        )
+    };
+    std::iter::successors(Some(6), next)
+        .take_while(|index| *index < args.len())
+        .find(|index| is_keyword(args.arg(*index), "KEYS"))
 }
 
 #[cfg(test)]

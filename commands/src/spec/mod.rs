@@ -25,7 +25,7 @@ use key_spec::KeySpec;
 pub use event_classes::NotificationFlags;
 pub(crate) use expiry_argument::ExpiryArgument;
 pub use flags::{Categories, Flags, KeyFlags};
-pub use handler::{Handler, KeyEnv, KeyOp, KeyResult, ReadReply};
+pub use handler::{Handler, KeyEnv, KeyOp, KeyResult, ReadReply, StringUpdate};
 pub use lookups::Lookups;
 pub use server_command::ServerCommand;
 pub use traits::Traits;
@@ -87,6 +87,8 @@ pub struct CommandSpec {
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Group {
     Bitmap,
+    #[strum(serialize = "bf")]
+    Bloom,
     Cluster,
     Connection,
     Generic,
@@ -94,6 +96,7 @@ pub(crate) enum Group {
     Gyre,
     Hash,
     Hyperloglog,
+    Json,
     List,
     #[strum(serialize = "pubsub")]
     PubSub,
@@ -172,6 +175,8 @@ impl CommandSpec {
     pub fn reports_miss(&self, key_flags: KeyFlags) -> bool {
         (key_flags.contains(KeyFlags::RO)
             || key_flags.contains(KeyFlags::RW) && self.has(Traits::KEY_MISS_ON_WRITE))
+// `SET` reports a miss only if it returns the old value.
+&& (self.variable_key_flags.is_none() || key_flags != KeyFlags::RW | KeyFlags::UPDATE)
             && self.is_data_command()
             && !self.runs_script()
             && !self.flags.contains(Flags::BLOCKING)

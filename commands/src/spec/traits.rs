@@ -33,5 +33,7 @@ bitflags::bitflags! {
         const KEY_MISS_ON_WRITE = 1 << 11;
         /// Causes no `keymiss`, although it has read-only keys.
         const NO_KEY_MISS = 1 << 12;
+        /// Has effects outside the cluster, so it never runs in a transaction, which may be repeated.
+        const EXTERNAL = 1 << 13;
     }
 }

@@ -113,7 +113,7 @@ fn create(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     // destroyed that group, the other side may have added pending entries to the group in the meantime.
     key.remove_all(group.elements(key).map(|element| element.id));
     group.set_start(key, start);
-    group.entries_read = options.entries_read;
+    group.entries_read = options.entries_read.min(Some(StreamHeader::aggregate(key).entries_added));
     group.write(key);
     Ok(Reply::Ok)
 }
@@ -130,7 +130,7 @@ fn set_id(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let start =
         if *start == b"$" { StreamHeader::aggregate(key).last_id } else { Id::parse_bound(start, 0)? };
     group.set_start(key, start);
-    group.entries_read = options.entries_read;
+    group.entries_read = options.entries_read.min(Some(StreamHeader::aggregate(key).entries_added));
     group.write(key);
     Ok(Reply::Ok)
 }

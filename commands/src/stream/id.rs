@@ -145,10 +145,9 @@ fn split_at_dash(arg: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// Parses an unsigned decimal integer that has no sign and no leading zeros.
+/// Like Redis, accepts leading spaces, a plus sign and leading zeros.
 fn parse_number(arg: &[u8]) -> Option<u64> {
-    let is_canonical = arg == b"0" || !arg.starts_with(b"0") && arg.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(arg).ok().filter(|_| is_canonical)?.parse().ok()
+    crate::args::parse_text(arg.trim_ascii_start())
 }
 
 #[cfg(test)]
@@ -159,16 +158,22 @@ mod tests {
 
     #[test]
     fn ids_are_parsed_as_in_redis() {
-        for (text, id) in
-            [("5", Some("5-0")), ("5-7", Some("5-7")), ("0-0", Some("0-0")), ("18446744073709551616", None)]
-        {
+        for (text, id) in [
+            ("5", Some("5-0")),
+            ("5-7", Some("5-7")),
+            ("0-0", Some("0-0")),
+            ("01-1", Some("1-1")),
+            (" 1", Some("1-0")),
+            ("+1", Some("1-0")),
+            ("18446744073709551616", None),
+        ] {
             assert_eq!(
                 Id::parse(text.as_bytes(), 0).ok().map(Id::text),
                 id.map(|id| id.as_bytes().to_vec()),
                 "{text}"
             );
         }
-        for text in ["", "-", "+", "1-", "-1", "1-2-3", "01-1", "a", "1-*", " 1", "+1"] {
+        for text in ["", "-", "+", "1-", "-1", "1-2-3", "a", "1-*"] {
             assert!(Id::parse(text.as_bytes(), 0).is_err(), "{text}");
         }
         assert_eq!(Id::parse_requested(b"7-*"), Ok(RequestedId::AutoSequence(7)));

@@ -66,10 +66,7 @@ impl StreamStats {
     /// Whether `XDEL` may have deleted an entry whose ID is `start` or higher.
     fn has_deletions_from(&self, start: Id) -> bool {
         let max_deleted_id = self.header.max_deleted_id;
-        self.length > 0
-            && max_deleted_id != Id::ZERO
-            && self.first_id <= max_deleted_id
-            && start <= max_deleted_id
+        self.length > 0 && max_deleted_id != Id::ZERO && start <= max_deleted_id
     }
 
     /// The number of entries with IDs up to and including `id` that have ever been added, or `None` if that
@@ -81,7 +78,13 @@ impl StreamStats {
         }
         let has_no_deletions = max_deleted_id == Id::ZERO || max_deleted_id < self.first_id;
         match () {
-            () if id > last_id || !has_no_deletions || id > self.first_id => None,
+            () if id > last_id
+                || id != Id::ZERO && id < max_deleted_id
+                || !has_no_deletions
+                || id > self.first_id =>
+            {
+                None
+            }
             () if id < self.first_id => Some(entries_added.wrapping_sub(self.length)),
             () => Some(entries_added.wrapping_sub(self.length).wrapping_add(1)),
         }
@@ -89,9 +92,16 @@ impl StreamStats {
 
     /// The value of a group's `entries-read` counter after the group has read the entry `id`. `entries_read`
     /// is the counter's previous value.
-    pub(super) fn entries_read_after(&self, entries_read: Option<u64>, id: Id) -> Option<u64> {
+    pub(super) fn entries_read_after(
+        &self,
+        entries_read: Option<u64>,
+        previous_id: Id,
+        id: Id,
+    ) -> Option<u64> {
         match entries_read {
-            Some(entries_read) if !self.has_deletions_from(id) => Some(entries_read.saturating_add(1)),
+            Some(entries_read) if previous_id >= self.first_id && !self.has_deletions_from(previous_id) => {
+                Some(entries_read.saturating_add(1))
+            }
             entries_read if self.header.entries_added == 0 => entries_read,
             _ => self.added_up_to(id),
         }
@@ -100,7 +110,11 @@ impl StreamStats {
     /// The group's `lag`: the number of entries that the group has not read yet, or nil if that is unknown.
     fn lag(&self, group: &Group) -> Reply {
         let entries_read = match group.entries_read {
-            _ if self.header.entries_added == 0 => Some(0),
+            _ if self.length == 0
+                || group.last_delivered_id.max(self.header.max_deleted_id) < self.first_id =>
+            {
+                return number(self.length);
+            }
             Some(entries_read) if !self.has_deletions_from(group.last_delivered_id) => Some(entries_read),
             _ => self.added_up_to(group.last_delivered_id),
         };
@@ -145,6 +159,7 @@ fn stream(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         ("entries-added", number(stats.header.entries_added)),
         ("recorded-first-entry-id", id_reply(stats.first_id)),
     ];
+    fields.extend(super::idempotence::info(key));
     if let Some(count) = full_entries_max {
         let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
         fields.push(("entries", Reply::Array(entries.collect())));
@@ -198,6 +213,7 @@ fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usiz
         ("entries-read", group.entries_read.map_or(Reply::Null, number)),
         ("lag", stats.lag(group)),
         ("pel-count", Reply::count(pending_counts.values().sum())),
+        ("nacked-count", Reply::count(group.released_count(key))),
         ("pending", Reply::Array(group_entries.collect())),
         ("consumers", Reply::Array(consumers.collect())),
     ])

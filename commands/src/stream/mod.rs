@@ -12,12 +12,14 @@
 //! *primary rank*: the writing node's position in the key's preference list ([`KeyView::primary_rank`]).
 //! Each primary rank has its own header.
 
+pub(crate) mod delete;
 mod delivery_history;
 mod dump;
 mod entry;
 mod gaps;
 pub(crate) mod group;
 mod id;
+pub(crate) mod idempotence;
 pub(crate) mod info;
 pub(crate) mod multi_key;
 pub(crate) mod pending;
@@ -30,7 +32,7 @@ mod tests;
 mod trim;
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
+use gyre_storage::{ElementKind, Elements, SHARED_RANK};
 
 use crate::args::{parse_i64, printable_prefix};
 use crate::collection::CollectionCommand;
@@ -50,8 +52,8 @@ pub use read::StreamReadRequest;
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Stream.command("xadd", -5, Handler::Collection(xadd))
         .flags("write denyoom fast").key_specs(&[key("RW update")]).with(Traits::SIGNALS)
-        .events('t', |log| log.entry_added(length)).tips(&["nondeterministic_output"])
-        .arguments("key [NOMKSTREAM] [trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])] id field-value:(field value)...")
+        .events('t', |log| log.entry_added(length, state::entries_added)).tips(&["nondeterministic_output"])
+        .arguments("key [NOMKSTREAM] [condition:<KEEPREF|DELREF|ACKED>] [idempotence:<IDMPAUTO pid|IDMP message:(pid iid)>] [trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])] id field-value:(field value)...")
         .since("5.0.0").complexity("O(log N) for N entries, plus O(M log N) for M entries trimmed")
         .summary("Add an entry with a higher ID than all earlier ones, and optionally drop the oldest entries"),
     Group::Stream.command("xlen", 2, Handler::Collection(xlen))
@@ -74,7 +76,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Stream.command("xtrim", -4, Handler::Collection(xtrim))
         .flags("write").key_specs(&[key("RW delete")]).events('t', |log| log.updated("xtrim"))
         .tips(&["nondeterministic_output"])
-        .arguments("key trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])")
+        .arguments("key trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer]) [condition:<KEEPREF|DELREF|ACKED>]")
         .since("5.0.0").complexity("O(M log N) for M entries removed and a stream of N entries")
         .summary("Drop the oldest entries, down to a maximum length or a minimum ID"),
     Group::Stream.command("xsetid", -3, Handler::Collection(xsetid))
@@ -88,7 +90,11 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// the new entry.
 fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let (mut trim, mut may_create, mut unparsed_args) = (trim::Options::default(), true, args);
+    let mut message = None;
     let requested_id = loop {
+        if idempotence::Message::parse_option(&mut unparsed_args, &mut message)? {
+            continue;
+        }
         match unparsed_args {
             [] => return Err(XADD_ARITY_ERROR),
             [b"*", following_args @ ..] => {
@@ -107,6 +113,11 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
             },
         }
     };
+    if message.is_some() && requested_id != RequestedId::Auto {
+        return Err(CommandError::text(
+            "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs",
+        ));
+    }
     let trim = trim.finish(false)?;
     if unparsed_args.is_empty() || unparsed_args.len() % 2 == 1 {
         return Err(XADD_ARITY_ERROR);
@@ -119,6 +130,9 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     }
     // Read the stream's header before the first write. Reading it requires iterating over the key's elements,
     // and once `key` has uncommitted changes, iterating requires an expensive copy of those elements.
+    if let Some(id) = message.and_then(|message| message.find_duplicate(key, unparsed_args)) {
+        return Ok(Reply::Bulk(id.text()));
+    }
     let (StreamHeader { last_id, entries_added, .. }, rank) =
         (StreamHeader::aggregate(key), key.primary_rank());
     if last_id == Id::MAX {
@@ -144,6 +158,7 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         header.entries_added = header.entries_added.wrapping_add(1);
     });
     entry::add(key, id, Some(own_header.last_id), unparsed_args);
+    message.inspect(|message| message.record(key, unparsed_args, id));
     if let Some(trim) = trim {
         trim.run(key, entries_added.wrapping_add(1))?;
     }
@@ -207,16 +222,7 @@ fn xdel(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         return Ok(Reply::Integer(0));
     }
     let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
-    let deleted_ids: Vec<Id> =
-        ids.into_iter().filter(|id| key.remove_by_id(entry::element_id(*id))).collect();
-    if let Some(greatest_id) = deleted_ids
-        .iter()
-        .max()
-        .filter(|greatest_id| **greatest_id > StreamHeader::aggregate(key).max_deleted_id)
-    {
-        StreamHeader::update(key, key.primary_rank(), |header| header.max_deleted_id = *greatest_id);
-    }
-    Ok(Reply::count(deleted_ids.len()))
+    Ok(Reply::count(ids.into_iter().filter(|id| delete::delete_entry(key, *id)).count()))
 }
 
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: returns the number of entries removed.
@@ -326,26 +332,3 @@ pub(crate) const CONSUMER_COUNT: CollectionCommand =
 pub fn length(elements: &Elements) -> usize {
     elements.len(ElementKind::StreamEntry)
 }
-
-/// Encodes an element of a stream as a name and a value for `gyre.replace`, the internal command that
-/// overwrites a key with a collection. The returned name is the element's ID followed by the element's own
-/// name.
-pub fn pack_element(element: &Element) -> (Vec<u8>, Vec<u8>) {
-    let mut name = Vec::new();
-    element.id.put(&mut name);
-    name.extend_from_slice(element.name());
-    (name, element.value().to_vec())
-}
-
-/// Decodes the output of [`pack_element`], and inserts the element into `key`.
-pub(crate) fn unpack_element(key: &mut KeyView, name: &[u8], value: &[u8]) {
-    let Some((element_id, name)) = name.split_at_checked(ELEMENT_ID_BYTES) else { return };
-    let is_stream_element =
-        |element_id: &ElementId| matches!(element_id.kind, ElementKind::Stream | ElementKind::StreamEntry);
-    if let Some(element_id) = ElementId::decode_all(element_id).next().filter(is_stream_element) {
-        key.put_by_id(element_id, name, value);
-    }
-}
-
-/// The length of an encoded [`ElementId`]: one byte for the kind, and 16 bytes for the number.
-const ELEMENT_ID_BYTES: usize = 17;

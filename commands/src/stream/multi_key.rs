@@ -11,7 +11,7 @@ use gyre_storage::ElementKind;
 use super::read::{self, StreamReadRequest};
 use crate::collection::CollectionCommand;
 use crate::environment::{Wait, finish_attempt};
-use crate::error::{CommandError, CommandResult, text_error};
+use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::gather::gather;
 use crate::keyspace::DynKeyspace;
@@ -32,7 +32,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write blocking movablekeys").key_specs(&[first_half_after("STREAMS", 4, "RO access")])
         .with(Traits::BARRIER).with(Traits::WRITES_READ_ONLY_KEYS)
         .events('t', |log| log.count_increased("xgroup-createconsumer")).event_count(&super::CONSUMER_COUNT)
-        .arguments("GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)")
+        .arguments("GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [CLAIM min-idle-time:integer] [NOACK] STREAMS streams:(key... id...)")
         .since("5.0.0")
         .complexity("O(M log N) per stream, for M entries returned and a stream of N entries")
         .summary("Deliver new entries to one consumer of a group, or reread the entries that the consumer has not acknowledged"),
@@ -119,15 +119,13 @@ async fn attempt_or_block(
     request: &StreamReadRequest<'_>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
 ) -> CommandResult {
-    if cx.is_from_script() && request.block_ms.is_some() {
-        let name = if request.group.is_some() { "xreadgroup" } else { "xread" };
-        return Err(text_error(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
-    }
     let keys: Vec<&[u8]> = request.streams.iter().map(|(key, _)| *key).collect();
     let wait = request.block_ms.map(|ms| Wait {
         keys: &keys,
         kind: ElementKind::Stream,
         group: request.group.map(|(group, _)| group),
+        // An entry becomes idle without any write that could wake the client.
+        poll_interval: request.min_idle_ms.map(|_| CLAIM_POLL_INTERVAL),
         timeout: (ms > 0).then(|| Duration::from_millis(ms)),
     });
     let attempt = async || finish_attempt(cx, args, attempt().await).await;
@@ -177,7 +175,12 @@ async fn deliver_once(
     let (mut entries_by_key, footprint) = (Vec::new(), Footprint::default());
     let mut has_delivered = false;
     for (key, start) in &request.streams {
-        let args = [key, group, consumer, &count, ack_mode, start];
+        let min_idle = request.min_idle_ms.map(|ms| ms.to_string());
+        let args = Vec::from_iter(
+            [key, group, consumer, &count, ack_mode, start]
+                .into_iter()
+                .chain(min_idle.as_ref().map(String::as_bytes)),
+        );
         let entries = match write(cx, key, XREADGROUP_ONE_STREAM.name.as_bytes(), &args).await {
             // Entries of earlier streams are already marked as delivered. Return them instead of the error,
             // or the client would not receive them.
@@ -209,3 +212,6 @@ fn reply_by_key(entries_by_key: Vec<(&[u8], Reply)>) -> Option<Reply> {
         entries_by_key.map(|(key, entries)| (Reply::bulk(key), entries)).collect();
     (!entries_by_key.is_empty()).then_some(Reply::ByKey(entries_by_key))
 }
+
+/// How often a blocked `XREADGROUP … CLAIM` looks for entries.
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);

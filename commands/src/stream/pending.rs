@@ -9,7 +9,7 @@ use super::entry::{element_id, fields_and_values, to_reply};
 use super::id::Id;
 use super::pending_list::PendingEntry;
 use super::state::{Consumer, Group, KIND};
-use crate::args::{is_keyword, number, parse_i64};
+use crate::args::{is_keyword, number, parse_at_least, parse_i64};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
 use crate::limits::{
@@ -46,6 +46,11 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("key group consumer min-idle-time start [COUNT count:integer] [JUSTID]").since("6.2.0")
         .complexity("O(M log N) for N entries, where M is the value of COUNT")
         .summary("Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer"),
+    spec::Group::Stream.command("xnack", -7, Handler::NamedCollection(xnack))
+        .flags("write fast").key_specs(&[key("RW update")]).events('t', |_| {})
+        .arguments("key group mode:<SILENT|FAIL|FATAL> IDS ids:(numids:integer id...) [RETRYCOUNT count:integer] [FORCE]").since("8.8.0")
+        .complexity("O(M log N) for M IDs given and N entries")
+        .summary("Release pending entries, so that another consumer can claim them at once"),
 ];
 
 /// `XAUTOCLAIM` examines up to this many pending entries for each entry that its `COUNT` requests.
@@ -81,13 +86,15 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         Some(consumer) => Box::new(group.pending_of(key, consumer, start)),
         None => Box::new(group.all_pending(key, start)),
     };
-    let is_idle = |pending: &PendingEntry| pending.idle_ms(key) >= u64::try_from(min_idle_ms).unwrap_or(0);
+    let is_idle = |pending: &PendingEntry| {
+        pending.is_released() || pending.idle_ms(key) >= u64::try_from(min_idle_ms).unwrap_or(0)
+    };
     let entries =
         candidates.take_while(|pending| pending.id <= end).filter(is_idle).take(count).map(|pending| {
             Reply::Array(vec![
                 Reply::Bulk(pending.id.text()),
                 Reply::bulk(pending.consumer.as_slice()),
-                number(pending.idle_ms(key)),
+                if pending.is_released() { Reply::Integer(-1) } else { number(pending.idle_ms(key)) },
                 number(pending.delivery_count),
             ])
         });
@@ -122,14 +129,16 @@ impl<'a> PendingFilter<'a> {
 /// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number
 /// of pending entries of each consumer.
 fn summary(key: &KeyView, group: &Group) -> Reply {
-    let by_consumer = group.pending_counts(key);
+    let mut by_consumer = group.pending_counts(key);
     let count = by_consumer.values().sum();
+    by_consumer.entry(b"").and_modify(|count| *count = count.saturating_sub(group.released_count(key)));
+    by_consumer.retain(|_, count| *count > 0);
     let id = |id: Option<Id>| id.map_or(Reply::Null, |id| Reply::Bulk(id.text()));
     let by_consumer = by_consumer.into_iter().map(|(consumer, consumer_count)| {
         Reply::Array(vec![Reply::bulk(consumer), Reply::Bulk(consumer_count.to_string().into_bytes())])
     });
     let by_consumer: Vec<Reply> = by_consumer.collect();
-    let by_consumer = if by_consumer.is_empty() { Reply::NullArray } else { Reply::Array(by_consumer) };
+    let by_consumer = if count == 0 { Reply::NullArray } else { Reply::Array(by_consumer) };
     Reply::Array(vec![
         Reply::count(count),
         id(group.all_pending(key, Id::ZERO).next().map(|pending| pending.id)),
@@ -232,12 +241,14 @@ impl ClaimOptions {
         mut pending: PendingEntry,
         consumer: &mut Consumer,
     ) -> Option<Reply> {
-        (pending.idle_ms(key) >= self.min_idle_ms).then(|| self.assign(key, &mut pending, consumer))
+        (pending.is_released() || pending.idle_ms(key) >= self.min_idle_ms)
+            .then(|| self.assign(key, &mut pending, consumer))
     }
 
     /// Transfers `pending` to `consumer`, and returns the reply for that entry.
     fn assign(&self, key: &mut KeyView, pending: &mut PendingEntry, consumer: &mut Consumer) -> Reply {
-        let next_delivery_count = pending.delivery_count.saturating_add(u64::from(!self.is_just_id));
+        let next_delivery_count =
+            if self.is_just_id { pending.delivery_count } else { pending.next_delivery_count() };
         (pending.delivered_ms, pending.delivery_count) =
             (self.delivered_ms, self.retry_count.unwrap_or(next_delivery_count));
         pending.consumer.clone_from(&consumer.name);
@@ -345,4 +356,55 @@ fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     group.write_consumer(key, &consumer);
     let next = remaining_candidates.peek().map_or(Id::ZERO, |next| next.id);
     Ok(Reply::Array(vec![Reply::Bulk(next.text()), Reply::Array(claimed_entries), Reply::Array(deleted_ids)]))
+}
+
+/// `XNACK key group SILENT | FAIL | FATAL IDS count id … [RETRYCOUNT count] [FORCE]`: returns the number of entries released.
+fn xnack(key: &mut KeyView, mut args: &[&[u8]]) -> CommandResult {
+    let Some([key_name, group, mode]) = args.split_off(..3) else { return Err(CommandError::SYNTAX) };
+    let group = find(key, key_name, group)?;
+    let adjust: fn(u64) -> u64 = match &mode.to_ascii_lowercase()[..] {
+        b"silent" => |count| count.saturating_sub(1),
+        b"fail" => |count| count,
+        b"fatal" => |_| i64::MAX.cast_unsigned(),
+        _ => return Err(CommandError::text("ERR mode must be SILENT, FAIL, or FATAL")),
+    };
+    let (mut ids, mut retry_count, mut is_forced) = (None, None, false);
+    while let Some(option) = args.split_off_first() {
+        if is_keyword(option, "force") {
+            is_forced = true;
+        } else if is_keyword(option, "ids")
+            && let Some(count) = args.split_off_first()
+        {
+            let count = parse_at_least(1, count, "ERR numids must be a positive integer")?;
+            ids = Some(
+                args.split_off(..count)
+                    .ok_or(CommandError::text("ERR number of IDs doesn't match numids"))?,
+            );
+        } else if is_keyword(option, "retrycount")
+            && let Some(count) = args.split_off_first()
+        {
+            retry_count = Some(
+                u64::try_from(parse_i64(count)?)
+                    .map_err(|_| CommandError::text("ERR Invalid RETRYCOUNT value, must be >= 0"))?,
+            );
+        } else {
+            return Err(text_error(format!("ERR Unrecognized XNACK option '{}'", display_name(option))));
+        }
+    }
+    let ids = ids.ok_or(CommandError::text("ERR syntax error, expected IDS keyword"))?;
+    let mut count = 0;
+    for id in ids.iter().map(|id| Id::parse(id, 0)).collect::<Result<Vec<_>, _>>()? {
+        let (delivery_count, mut pending) = match group.pending(key, id) {
+            Some(pending) => (pending.delivery_count, pending),
+            None if is_forced && key.get_by_id(element_id(id)).is_some() => {
+                (0, group.new_pending(key, id, b""))
+            }
+            None => continue,
+        };
+        (pending.consumer, pending.delivered_ms, pending.delivery_count) =
+            (Vec::new(), 0, retry_count.unwrap_or(adjust(delivery_count)));
+        pending.write(key);
+        count += 1;
+    }
+    Ok(Reply::count(count))
 }

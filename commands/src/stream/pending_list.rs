@@ -68,6 +68,16 @@ impl PendingEntry {
         key.now().0.saturating_sub(self.delivered_ms)
     }
 
+    /// Whether `XNACK` has released the entry. It then has no consumer, and has been idle for long enough for any claim.
+    pub(super) fn is_released(&self) -> bool {
+        self.delivered_ms == 0 && self.consumer.is_empty()
+    }
+
+    /// The delivery count after one more delivery.
+    pub(super) fn next_delivery_count(&self) -> u64 {
+        self.delivery_count.saturating_add(1).min(i64::MAX.cast_unsigned())
+    }
+
     pub(super) fn write(&self, key: &mut KeyView) {
         let mut value = Vec::new();
         varint::put(&mut value, self.delivered_ms);
@@ -80,6 +90,10 @@ impl PendingEntry {
 }
 
 impl Group {
+    pub(super) fn released_count(&self, key: &KeyView) -> usize {
+        self.pending_of(key, b"", Id::ZERO).filter(PendingEntry::is_released).count()
+    }
+
     /// The element ID under which a primary of `rank` stores the pending entry `id`.
     fn pending_element_id(&self, id: Id, rank: u8) -> ElementId {
         let (ms, sequence) = id.parts();

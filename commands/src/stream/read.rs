@@ -4,6 +4,7 @@
 
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
+use itertools::Itertools;
 
 use super::entry::{entry_count_up_to, fields_reply, id_of, primary_rank_of, to_reply};
 use super::id::Id;
@@ -12,7 +13,7 @@ use super::pending_list::PendingEntry;
 use super::skipped::SkippedEntries;
 use super::state::{Consumer, Group, KIND, StreamHeader};
 use super::{display_name, entry, gaps};
-use crate::args::{is_keyword, parse_i64};
+use crate::args::{is_keyword, number, parse_i64, parse_text};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
 use crate::limits::{check_group_or_consumer_name, pending_entries_max};
@@ -34,6 +35,8 @@ pub struct StreamReadRequest<'a> {
     pub count: usize,
     /// `NOACK`: delivered entries count as acknowledged, so they do not become pending.
     pub is_noack: bool,
+    /// `CLAIM`: also deliver the pending entries that have been idle for this long.
+    pub min_idle_ms: Option<u64>,
     /// For each stream, its key and the argument that says where to start reading: an ID, `$` or `>`.
     pub streams: Vec<(&'a [u8], &'a [u8])>,
 }
@@ -49,15 +52,35 @@ impl<'a> StreamReadRequest<'a> {
                     request.block_ms = Some(parse_timeout(ms)?);
                     remaining_args
                 }
+                [name, _, ..] if is_keyword(name, "claim") && !is_xreadgroup => {
+                    return Err(CommandError::text(
+                        "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.",
+                    ));
+                }
+                [name, ms, remaining_args @ ..] if is_keyword(name, "claim") => {
+                    let ms = parse_i64(ms).map_err(|_| {
+                        CommandError::text("ERR min-idle-time is not an integer or out of range")
+                    })?;
+                    request.min_idle_ms =
+                        Some(ms.try_into().map_err(|_| {
+                            CommandError::text("ERR min-idle-time must be a positive integer")
+                        })?);
+                    remaining_args
+                }
                 [name, count, remaining_args @ ..] if is_keyword(name, "count") => {
                     request.count = usize::try_from(parse_i64(count)?).unwrap_or(0);
                     remaining_args
                 }
                 [name, streams @ ..] if is_keyword(name, "streams") && !streams.is_empty() => {
                     if streams.len() % 2 == 1 {
-                        return Err(CommandError::text(
-                            "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
-                        ));
+                        let (name, ids) = if is_xreadgroup {
+                            ("xreadgroup", "ID or '>'")
+                        } else {
+                            ("xread", "ID, '+', or '$'")
+                        };
+                        return Err(text_error(format!(
+                            "ERR Unbalanced '{name}' list of streams: for each stream key an {ids} must be specified."
+                        )));
                     }
                     let (keys, starts) = streams.split_at(streams.len() / 2);
                     request.streams = keys.iter().copied().zip(starts.iter().copied()).collect();
@@ -105,6 +128,7 @@ pub(super) fn resolve_start(key: &KeyView, arg: &[u8]) -> Result<Id, CommandErro
     key.check_kind(KIND)?;
     match arg {
         b"$" => Ok(StreamHeader::aggregate(key).last_id),
+        b"+" => Ok(entry::last_id(key).map_or(Id::ZERO, |id| Id(id.0.saturating_sub(1)))),
         b">" => Err(CommandError::text(
             "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
         )),
@@ -139,10 +163,11 @@ pub(super) fn find_group(
     })?;
     match start {
         b">" => Ok((consumer_group, None)),
-        b"$" => Err(CommandError::text(
-            "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying \
-             a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
-        )),
+        b"$" | b"+" => Err(text_error(format!(
+            "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying \
+             a proper ID, or use the > ID to get new messages. The {0} ID would just return an empty result set.",
+            start.escape_ascii()
+        ))),
         _ => Ok((consumer_group, Some(Id::parse(start, 0)?))),
     }
 }
@@ -151,7 +176,7 @@ pub(super) fn find_group(
 /// argument is `noack` if the client gave the `NOACK` option, and `ack` otherwise. Returns nil if `start` is
 /// `>` and there are no new entries.
 pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    let &[key_name, group, consumer, count, ack_mode, start] = args else {
+    let &[key_name, group, consumer, count, ack_mode, start, ref min_idle @ ..] = args else {
         return Err(CommandError::SYNTAX);
     };
     let (mut group, start) = find_group(key, key_name, group, start)?;
@@ -165,8 +190,17 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let reply = match start {
         Some(start) => Reply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
         None => {
-            let delivered_entries =
-                deliver_new_entries(key, &mut group, count.min(pending_entries_max(&consumer.name)));
+            let (count, min_idle_ms) = (
+                count.min(pending_entries_max(&consumer.name)),
+                min_idle.first().and_then(|ms| parse_text(ms)),
+            );
+            let mut entries =
+                min_idle_ms.map(|ms| claim_idle(key, &group, &mut consumer, ms, count)).unwrap_or_default();
+            let delivered_entries = if entries.len() < count {
+                deliver_new_entries(key, &mut group, count - entries.len())
+            } else {
+                Vec::new()
+            };
             if !is_keyword(ack_mode, "noack") && !delivered_entries.is_empty() {
                 consumer.active_ms = Some(now);
                 group.record_deliveries(key, delivered_entries.iter().map(|(id, _)| *id), &consumer.name);
@@ -174,7 +208,12 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
             if !delivered_entries.is_empty() {
                 group.write(key);
             }
-            array_or_nil(delivered_entries.into_iter().map(|(_, entry)| entry).collect())
+            entries.extend(
+                delivered_entries.into_iter().map(|(_, entry)| {
+                    if min_idle_ms.is_some() { with_statistics(entry, 0, 0) } else { entry }
+                }),
+            );
+            array_or_nil(entries)
         }
     };
     if existing_consumer.is_none()
@@ -241,9 +280,10 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     group
         .delivered_late_ids
         .extend(delivered_entries.iter().map(|(id, _)| *id).filter(|id| late_ids.contains(id)));
-    let stats = StreamStats::of(key);
+    let (stats, mut previous_id) = (StreamStats::of(key), group.last_delivered_id);
     for (id, _) in delivered_entries.iter().filter(|(id, _)| *id > group.last_delivered_id) {
-        group.entries_read = stats.entries_read_after(group.entries_read, *id);
+        group.entries_read =
+            stats.entries_read_after(group.entries_read, std::mem::replace(&mut previous_id, *id), *id);
     }
     let has_lagging_cursor = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
     if let Some((last_id, _)) = delivered_entries.iter().skip(late_count).next_back() {
@@ -278,7 +318,7 @@ fn redeliver_pending(
     let entries = consumer_pending.into_iter().map(|mut pending| {
         let entry = key.get_by_id(entry::element_id(pending.id)).map(fields_reply);
         if entry.is_some() {
-            (pending.delivered_ms, pending.delivery_count) = (now, pending.delivery_count.saturating_add(1));
+            (pending.delivered_ms, pending.delivery_count) = (now, pending.next_delivery_count());
             pending.write(key);
         }
         Reply::Array(vec![Reply::Bulk(pending.id.text()), entry.unwrap_or(Reply::NullArray)])
@@ -296,4 +336,42 @@ fn parse_count(count: &[u8]) -> Result<usize, CommandError> {
         0 => usize::MAX,
         count => count,
     })
+}
+
+/// Assigns up to `count` of the longest idle pending entries to `consumer`. There is no index by delivery time, so this
+/// takes time in proportion to the group's pending entries.
+fn claim_idle(
+    key: &mut KeyView,
+    group: &Group,
+    consumer: &mut Consumer,
+    min_idle_ms: u64,
+    count: usize,
+) -> Vec<Reply> {
+    let is_claimable = |pending: &PendingEntry| {
+        pending.idle_ms(key) >= min_idle_ms
+            && key.with_element(entry::element_id(pending.id), |_| ()).is_some()
+    };
+    let idle = group
+        .all_pending(key, Id::ZERO)
+        .filter(is_claimable)
+        .k_smallest_by_key(count, |pending| (pending.delivered_ms, pending.id));
+    Vec::from_iter(idle.filter_map(|mut pending| {
+        let reply = with_statistics(
+            key.with_element(entry::element_id(pending.id), to_reply)?,
+            pending.idle_ms(key),
+            pending.delivery_count,
+        );
+        (pending.delivered_ms, pending.delivery_count, pending.consumer) =
+            (key.now().0, pending.next_delivery_count(), consumer.name.clone());
+        pending.write(key);
+        consumer.active_ms = Some(key.now().0);
+        Some(reply)
+    }))
+}
+
+fn with_statistics(mut entry: Reply, idle_ms: u64, delivery_count: u64) -> Reply {
+    if let Reply::Array(items) = &mut entry {
+        items.extend([idle_ms, delivery_count].map(number));
+    }
+    entry
 }

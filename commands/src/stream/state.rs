@@ -13,6 +13,7 @@
 //! |---|---|---|---|---|---|---|
 //! | a rank's [`StreamHeader`] | 0 | 0 | 0 | writer's | | last ID, highest deleted ID, entries added |
 //! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | writer's | time of the last gap | actor ID, bounds of each gap |
+//! | [idempotence](super::idempotence) state | 0 | 1, 2 | | shared | | |
 //! | consumer group | number | 0 | 0 | shared | group name | see [`Group`] |
 //! | consumer | number | 1 | hash of the name | shared | consumer name | seen time, active time |
 //! | pending entry | number | 2 | entry ID | either | | delivery time and count, consumer |
@@ -374,6 +375,12 @@ pub(super) fn consumer_count(key: &KeyView) -> usize {
 pub(super) fn stream_exists(key: &KeyView) -> Result<bool, CommandError> {
     key.check_kind(KIND)?;
     Ok(key.len(KIND) > 0)
+}
+
+/// The number of entries that have ever been added to the stream.
+pub(super) fn entries_added(elements: &gyre_storage::Elements) -> u64 {
+    let env = crate::key_view::CommandEnv { now: gyre_storage::UnixMillis(0), actor: 0, random_seed: 0 };
+    StreamHeader::aggregate(&KeyView::new(elements.clone(), None, env)).entries_added
 }
 
 #[cfg(test)]

@@ -2,10 +2,12 @@
 
 use gyre_storage::ElementKind;
 
+use super::delete::{Policy, is_needed};
+use super::entry::id_of;
 use super::id::Id;
 use super::state::StreamHeader;
 use crate::KeyView;
-use crate::args::parse_i64;
+use crate::args::{parse_i64, parse_text};
 use crate::error::CommandError;
 
 /// Redis stores a stream in *blocks* of this many entries by default (`stream-node-max-entries`), and
@@ -30,6 +32,7 @@ pub(super) struct Trim {
     strategy: Strategy,
     /// The maximum number of entries to remove if the trim is approximate (`~`), or `None` if it is exact.
     approximate_limit: Option<usize>,
+    policy: Policy,
 }
 
 /// The trim options that have been parsed so far. [`Options::finish`] converts them to a [`Trim`].
@@ -37,6 +40,7 @@ pub(super) struct Trim {
 pub(super) struct Options {
     strategy: Option<Strategy>,
     is_approximate: bool,
+    policy: Option<Policy>,
     limit: Option<usize>,
 }
 
@@ -48,6 +52,10 @@ impl Options {
         args: &'w [&'a [u8]],
     ) -> Result<Option<&'w [&'a [u8]]>, CommandError> {
         let [name, rest @ ..] = args else { return Ok(None) };
+        if let Some(policy) = parse_text(name).filter(|_| self.policy.is_none()) {
+            self.policy = Some(policy);
+            return Ok(Some(rest));
+        }
         if rest.is_empty() {
             return Ok(None);
         }
@@ -106,7 +114,11 @@ impl Options {
             Some(0) => usize::MAX,
             limit => limit.unwrap_or(LIMIT_DEFAULT),
         };
-        Ok(Some(Trim { strategy, approximate_limit: self.is_approximate.then_some(approximate_limit) }))
+        Ok(Some(Trim {
+            strategy,
+            approximate_limit: self.is_approximate.then_some(approximate_limit),
+            policy: self.policy.unwrap_or_default(),
+        }))
     }
 }
 
@@ -121,10 +133,37 @@ impl Trim {
         };
         let count = match self.approximate_limit {
             None => excess_count,
+            Some(max_count) if self.policy != Policy::KeepRef => {
+                excess_count.min(entries_in_whole_blocks(entries_added, length, length.min(max_count)))
+            }
             Some(max_count) => entries_in_whole_blocks(entries_added, length, excess_count.min(max_count)),
         };
         if count == 0 {
             return Ok(0);
+        }
+        let groups = self.policy.groups(key);
+        if self.policy == Policy::Acked
+            && let Some(last_read_id) = groups.iter().map(|group| group.last_delivered_id).min()
+        {
+            let (snapshot, end) =
+                (key.clone(), if let Strategy::MinId(_) = self.strategy { excess_count } else { length });
+            let read =
+                key.scan(ElementKind::StreamEntry, 0..end).take_while(|entry| id_of(entry) <= last_read_id);
+            return key.remove_scanned(
+                read.filter(|entry| !is_needed(&snapshot, &groups, id_of(entry))).take(count),
+            );
+        }
+        for group in &groups {
+            let is_trimmed = |id: &Id| super::entry::count_before(key, *id) < count;
+            let ids = group
+                .all_pending(key, super::entry::first_id(key).unwrap_or_default())
+                .map(|pending| pending.id)
+                .take_while(is_trimmed);
+            for id in Vec::from_iter(
+                ids.filter(|id| key.with_element(super::entry::element_id(*id), |_| ()).is_some()),
+            ) {
+                group.acknowledge(key, id);
+            }
         }
         key.remove_scanned(key.scan(ElementKind::StreamEntry, 0..count))
     }

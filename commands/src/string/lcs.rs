@@ -48,13 +48,17 @@ struct LcsOptions {
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`.
 async fn lcs(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
-    let lcs_options = parse(args)?;
     let footprint = Footprint::default();
     let records = Records::read(cx, args.from(1).take(2), &footprint).await?;
     let (assembled_bytes, stored_bytes) =
         (records.iter().map(Record::assembled_bytes).sum(), records.iter().map(Record::bytes).sum());
     let _expansion = Footprint::for_expansion(cx, assembled_bytes, stored_bytes)?;
-    let strings = records.iter().map(|record| string_of(record, cx.now())).collect::<Result<Vec<_>, _>>()?;
+    let strings = records
+        .iter()
+        .map(|record| string_of(record, cx.now()))
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| CommandError::text("ERR The specified keys must contain string values"))?;
+    let lcs_options = parse(args)?;
     let string_at = |index: usize| strings.get(index).and_then(Option::as_deref).unwrap_or_default();
     let (first, second) = (string_at(0), string_at(1));
     if is_too_large(first, second, cx.string_bytes_max()) {

@@ -1,5 +1,7 @@
 //! String commands on one key.
 
+pub(crate) mod conditional;
+pub(crate) mod increx;
 pub(crate) mod lcs;
 pub(crate) mod multi_key;
 mod subsequence;
@@ -26,7 +28,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .variable_key_flags(set_key_flags).events('$', |log| log.strings_set(log.has_option(3, "KEEPTTL")))
         .expiry(ExpiryArgument::InOptions(3))
         .with(Traits::KEY_MISS_ON_WRITE)
-        .arguments("key value [condition:<NX|XX>] [GET] [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|KEEPTTL>]")
+        .arguments("key value [condition:<NX|XX|IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest>] [GET] [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|KEEPTTL>]")
         .since("1.0.0")
         .summary("Write a string, replacing whatever the key holds; options add a condition or an expiry"),
     Group::String.command("setnx", 3, Handler::Key(setnx))
@@ -117,7 +119,10 @@ const DECREMENT_OVERFLOW: CommandError = CommandError::text("ERR decrement would
 
 /// `SET key value [NX|XX] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
 fn set<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
-    let SetOptions { condition, expiry, get } = options::parse_set(args.from(3).iter(), env.now)?;
+    let SetOptions { condition, expiry, get, comparison } = options::parse_set(args.from(3).iter(), env.now)?;
+    if comparison.is_some() {
+        return Ok(KeyOp::Update(conditional::set));
+    }
     let value = args.arg(2);
     Ok(match (condition, expiry, get) {
         (SetCondition::Always, ExpiryChange::Clear, false) => KeyOp::Write { value, expiry: None },
@@ -216,6 +221,8 @@ fn incrbyfloat<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
 fn set_key_flags(args: Args<'_>) -> KeyFlags {
     if args.from(3).iter().any(|option| is_keyword(option, "get")) {
         KeyFlags::RW | KeyFlags::ACCESS | KeyFlags::UPDATE
+    } else if args.from(3).iter().any(|option| options::Comparison::from_option(option).is_some()) {
+        KeyFlags::RW | KeyFlags::UPDATE
     } else {
         KeyFlags::OW | KeyFlags::UPDATE
     }

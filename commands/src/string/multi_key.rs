@@ -4,14 +4,18 @@
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ValueView;
+use itertools::Itertools;
 
+use crate::args::parse_at_least;
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::gather::gather;
 use crate::keyspace::{DynKeyspace, Pair};
+use crate::operation::Rmw;
+use crate::options::{SetCondition, SetOptions, parse_set_options};
 use crate::records::Records;
-use crate::spec::key_spec::keys;
-use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::spec::key_spec::{counted_pairs, keys};
+use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
 use crate::value::{exists, string_len};
 
 #[rustfmt::skip]
@@ -34,6 +38,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("data:(key value)...").since("1.0.1")
         .complexity("O(K log K) for K keys, which are written in one transaction")
         .summary("Like MSET, but write nothing if any of the keys already exists"),
+    Group::String.command("msetex", -4, Handler::Keys(|cx, args| Box::pin(msetex(cx, args))))
+        .flags("write denyoom movablekeys").key_specs(&[counted_pairs(1, "OW update")]).with(Traits::MULTI_STEP)
+        .events('$', |log| log.strings_set_after_expiry(log.has_option(log.args.len() - 2, "KEEPTTL"))).expiry(ExpiryArgument::AroundList(2))
+        .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
+        .arguments("numkeys:integer data:(key value)... [condition:<NX|XX>] [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|KEEPTTL>]")
+        .since("8.4.0").complexity("O(K log K) for K keys, which are written in one transaction")
+        .summary("Like MSET, with an expiry, and optionally only if all or none of the keys exist"),
 ];
 
 /// `MGET key …`.
@@ -71,4 +82,31 @@ const MSETNX_ARITY_ERROR: CommandError =
 fn key_value_pairs(args: &OwnedArgs, arity_error: CommandError) -> Result<Vec<Pair<'_>>, CommandError> {
     let pairs = args.from(1).step_by(2).zip(args.from(2).step_by(2));
     if args.len().is_multiple_of(2) { Err(arity_error) } else { Ok(pairs.collect()) }
+}
+
+/// `MSETEX numkeys key value … [NX | XX] [expiration]`: returns whether the keys were written.
+async fn msetex(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    const BAD_COUNT: &str = "ERR invalid numkeys value";
+    let count = parse_at_least(1, args.get(1), BAD_COUNT)?;
+    i32::try_from(count).map_err(|_| CommandError::text(BAD_COUNT))?;
+    let pairs: Vec<Pair<'_>> = args.from(2).tuples().take(count).collect();
+    if pairs.len() < count {
+        return Err(CommandError::text("ERR wrong number of key-value pairs"));
+    }
+    let SetOptions { condition, expiry, .. } =
+        parse_set_options(args.from(2 + 2 * count), cx.now(), "msetex")?;
+    if condition != SetCondition::Always
+        && gather(&pairs, |(key, _)| exists(cx, key)).await?.contains(&(condition == SetCondition::Nx))
+    {
+        return Ok(Reply::Integer(0));
+    }
+    for (key, value) in pairs {
+        cx.rmw(
+            cx.db(),
+            key,
+            &Rmw::Set { value, encoding: None, condition: SetCondition::Always, expiry, get: false },
+        )
+        .await?;
+    }
+    Ok(Reply::Integer(1))
 }

@@ -6,7 +6,7 @@ use crate::spec::Group;
 const DOCUMENT: &str = include_str!("../../../docs/commands.md");
 
 /// The sections of docs/commands.md, in order.
-const SECTIONS: [(Group, &str); 17] = [
+const SECTIONS: [(Group, &str); 19] = [
     (Group::String, "Strings and counters"),
     (Group::Bitmap, "Bitmaps"),
     (Group::Hash, "Hashes"),
@@ -16,6 +16,8 @@ const SECTIONS: [(Group, &str); 17] = [
     (Group::Geo, "Geospatial indexes"),
     (Group::Stream, "Streams"),
     (Group::Hyperloglog, "HyperLogLog"),
+    (Group::Json, "JSON"),
+    (Group::Bloom, "Bloom filters"),
     (Group::Generic, "Keys"),
     (Group::PubSub, "Pub/sub"),
     (Group::Transactions, "Transactions"),

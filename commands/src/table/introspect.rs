@@ -91,9 +91,9 @@ fn key_spec(spec: &KeySpec) -> Reply {
     let range = |last, step| range_with_limit(last, step, 0);
     let (begin_search, find_keys) = match spec.location {
         KeyLocation::Range { start, last, step } => (index(start), range(last, step)),
-        KeyLocation::Counted { count_index } => {
-            let fields = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
-            let fields = fields.map(|(name, value)| (name, Reply::Integer(value)));
+        KeyLocation::Counted { count_index, step } => {
+            let fields = [("keynumidx", 0), ("firstkey", 1), ("keystep", step)];
+            let fields = fields.map(|(name, value)| (name, Reply::count(value)));
             (index(count_index), typed_map("keynum", fields.into()))
         }
         KeyLocation::AfterKeyword { keyword, from } => {
@@ -104,7 +104,7 @@ fn key_spec(spec: &KeySpec) -> Reply {
             let fields = vec![("keyword", Reply::text(keyword)), ("startfrom", Reply::count(from))];
             (typed_map("keyword", fields), range_with_limit(-1, 1, 2))
         }
-        KeyLocation::AfterKeywordAnywhere { .. } | KeyLocation::Derived => {
+        KeyLocation::AfterKeywordAnywhere { .. } | KeyLocation::Derived | KeyLocation::Migrate => {
             (typed_map("unknown", Vec::new()), typed_map("unknown", Vec::new()))
         }
     };

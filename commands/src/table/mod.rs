@@ -28,8 +28,8 @@ use crate::collection::CollectionCommand;
 use crate::error::CommandError;
 use crate::spec::Categories;
 use crate::{
-    algebra, bitmap, generic, geo, hash, hyperloglog, list, multi_pop, replace, scan, server, set, siblings,
-    sorted_set, stream, string,
+    algebra, bitmap, bloom, generic, geo, hash, hyperloglog, json, list, multi_pop, replace, scan, server,
+    set, siblings, sorted_set, stream, string,
 };
 
 pub use crate::spec::{CommandSpec, Flags, Handler, KeyFlags, ServerCommand, Traits};
@@ -51,9 +51,12 @@ const SECTIONS: &[&[CommandSpec]] = &[
     string::COMMANDS,
     string::multi_key::COMMANDS,
     string::lcs::COMMANDS,
+    string::conditional::COMMANDS,
+    string::increx::COMMANDS,
     bitmap::COMMANDS,
     bitmap::bitfield::COMMANDS,
     hash::COMMANDS,
+    hash::expiry::COMMANDS,
     scan::COMMANDS,
     list::COMMANDS,
     list::moves::COMMANDS,
@@ -71,7 +74,13 @@ const SECTIONS: &[&[CommandSpec]] = &[
     stream::pending::COMMANDS,
     stream::group::COMMANDS,
     stream::info::COMMANDS,
+    stream::delete::COMMANDS,
+    stream::idempotence::COMMANDS,
     hyperloglog::COMMANDS,
+    json::COMMANDS,
+    json::update::COMMANDS,
+    json::read::COMMANDS,
+    bloom::COMMANDS,
     server::cluster::COMMANDS,
     server::gyre::COMMANDS,
     siblings::COMMANDS,
@@ -97,6 +106,9 @@ const INTERNAL_COMMANDS: &[CollectionCommand] = &[
     generic::sort::SORT_ELEMENTS,
     replace::REPLACE,
     hyperloglog::MERGE,
+    hash::expiry::DELETE_EXPIRED,
+    json::MGET_ONE_KEY,
+    json::CHECK_SET,
     stream::multi_key::XREAD_ONE_STREAM,
     stream::multi_key::XREADGROUP_ONE_STREAM,
     stream::multi_key::RESOLVE_START,

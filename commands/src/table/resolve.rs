@@ -38,7 +38,14 @@ fn unknown_command(args: Args<'_>) -> Reply {
         arguments.push_str("' ");
     }
     let name = printable(args.arg(0));
-    Reply::Error(format!("ERR unknown command '{name}', with args beginning with: {arguments}").into())
+    if let Some(feature) = unsupported::feature_of(args.arg(0)) {
+        // Clients detect missing features by the beginning of this message.
+        return Reply::error(format!(
+            "ERR unknown command '{name}': not supported, because Gyre does not implement {feature}"
+        ));
+    }
+    let separator = if args.len() > 1 { ", with args beginning with: " } else { "" };
+    Reply::error(format!("ERR unknown command '{name}'{separator}{arguments}"))
 }
 
 #[cold]
@@ -89,7 +96,7 @@ mod tests {
             error_text(&["foo", "a", "b"]),
             "ERR unknown command 'foo', with args beginning with: 'a' 'b' "
         );
-        assert_eq!(error_text(&["foo"]), "ERR unknown command 'foo', with args beginning with: ");
+        assert_eq!(error_text(&["foo"]), "ERR unknown command 'foo'");
         assert_eq!(error_text(&["get"]), "ERR wrong number of arguments for 'get' command");
         assert_eq!(error_text(&["get", "a", "b"]), "ERR wrong number of arguments for 'get' command");
         assert_eq!(error_text(&["config"]), "ERR wrong number of arguments for 'config' command");

@@ -8,12 +8,8 @@ use crate::args::is_keyword;
 const CLUSTER_MANAGEMENT_ERROR: &str = "ERR CLUSTER slots are assigned automatically (see GYRE RING). To add a node, start it with the \
                              same --seeds; to remove one, use gyre decommission or gyre remove";
 const NODE_ROLE_ERROR: &str = "ERR nodes have no master or replica role: every replica of a key accepts reads and writes, and failover is automatic";
-const CLIENT_PAUSE_ERROR: &str =
-    "ERR CLIENT PAUSE is not supported: it would pause one node and leave the others running";
 const MAINT_NOTIFICATIONS_ERROR: &str =
     "ERR CLIENT MAINT_NOTIFICATIONS is not supported by this version of Gyre";
-const FUNCTION_DUMP_ERROR: &str =
-    "ERR FUNCTION DUMP and RESTORE are not supported: use FUNCTION LIST WITHCODE and FUNCTION LOAD";
 const SCRIPT_DEBUG_ERROR: &str =
     "ERR SCRIPT DEBUG is not supported: use redis.log to write to the node's log";
 
@@ -21,7 +17,6 @@ const SCRIPT_DEBUG_ERROR: &str =
 /// message.
 const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("CLIENT", "MAINT_NOTIFICATIONS", MAINT_NOTIFICATIONS_ERROR),
-    ("CLIENT", "PAUSE", CLIENT_PAUSE_ERROR),
     ("CLUSTER", "ADDSLOTS", CLUSTER_MANAGEMENT_ERROR),
     ("CLUSTER", "ADDSLOTSRANGE", CLUSTER_MANAGEMENT_ERROR),
     ("CLUSTER", "BUMPEPOCH", CLUSTER_MANAGEMENT_ERROR),
@@ -36,8 +31,6 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("CLUSTER", "SAVECONFIG", CLUSTER_MANAGEMENT_ERROR),
     ("CLUSTER", "SET-CONFIG-EPOCH", CLUSTER_MANAGEMENT_ERROR),
     ("CLUSTER", "SETSLOT", CLUSTER_MANAGEMENT_ERROR),
-    ("FUNCTION", "DUMP", FUNCTION_DUMP_ERROR),
-    ("FUNCTION", "RESTORE", FUNCTION_DUMP_ERROR),
     ("SCRIPT", "DEBUG", SCRIPT_DEBUG_ERROR),
 ];
 
@@ -49,6 +42,31 @@ pub(super) fn specific_error(args: Args<'_>) -> Option<Reply> {
         is_keyword(container, known_container) && is_keyword(subcommand, known_subcommand)
     });
     entry.map(|(_, _, text)| Reply::error(*text))
+}
+
+/// Features of Redis that are out of scope, each with its commands. A name that ends with a dot is a prefix.
+const UNSUPPORTED_FEATURES: &[(&str, &str)] = &[
+    ("search", "ft."),
+    ("time series", "ts."),
+    ("probabilistic types other than Bloom filters and HyperLogLog", "cf. cms. topk. tdigest."),
+    (
+        "vector sets",
+        "vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim",
+    ),
+    (
+        "arrays",
+        "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring arscan arseek arset",
+    ),
+    ("swapping databases, which cannot be atomic across nodes", "swapdb"),
+];
+
+/// The unsupported feature that the command `name` belongs to.
+pub(super) fn feature_of(name: &[u8]) -> Option<&'static str> {
+    let prefix = name.split_inclusive(|byte| *byte == b'.').next()?;
+    UNSUPPORTED_FEATURES
+        .iter()
+        .find(|(_, names)| names.split(' ').any(|known| is_keyword(prefix, known)))
+        .map(|(feature, _)| *feature)
 }
 
 #[cfg(test)]

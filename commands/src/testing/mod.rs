@@ -68,6 +68,9 @@ pub(crate) fn format_reply(result: CommandResult) -> String {
         Ok(Reply::Set(items)) => format!("{{{}}}", sorted(item_texts(items)).join(" ")),
         Ok(Reply::Map(items)) => format!("{{{}}}", sorted(pair_texts(items)).join(", ")),
         Ok(Reply::Pairs(items)) => format!("[{}]", pair_texts(items).join(", ")),
+        Ok(Reply::Boolean(flag)) => u8::from(flag).to_string(),
+        Ok(Reply::Simple(text) | Reply::Error(text)) => text.into(),
+        Ok(Reply::ByProtocol(replies)) => format_reply(Ok(replies[0].clone())),
         Ok(other) => panic!("a primary cannot send {other:?}"),
     }
 }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use gyre_cluster::rmw::Rmw;
 use gyre_commands::args::{is_keyword, number, printable, too_many_arguments};
 use gyre_commands::error::text_error;
+use gyre_commands::rmw::put_command;
 use gyre_commands::{CommandError, CommandResult, glob, value};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_scripting::{FunctionInfo, ScriptCode, shebang};
@@ -52,23 +53,31 @@ pub async fn load(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         return Err(text_error(format!("ERR Unknown option given: {}", printable(unknown_option))));
     }
     let code = args.get(args.len() - 1);
-    let name = store_library(cx, code, !options.is_empty()).await?;
+    let name =
+        add_library(cx, &mut scripts::libraries(cx).await?.all.clone(), code, !options.is_empty()).await?;
+    value::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hset", &[name.as_bytes(), code]).await?;
     Ok(Reply::text(name))
 }
 
-/// Validates and stores the library with the source `code`, and returns its name.
-async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> Result<String, CommandError> {
+/// Loads the library `code`, and adds it to `libraries` unless it conflicts with them. Returns its name.
+async fn add_library(
+    cx: &CommandContext,
+    libraries: &mut Vec<Rc<LoadedLibrary>>,
+    code: &[u8],
+    may_replace: bool,
+) -> Result<String, CommandError> {
     let library =
         shebang::parse_library(code).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
-    let existing_libraries = scripts::libraries(cx).await?;
-    if !may_replace && existing_libraries.get(&library.name).is_some() {
+
+    if !may_replace && libraries.iter().any(|other| other.name == library.name) {
         return Err(text_error(format!("ERR Library '{}' already exists", library.name)));
     }
     let library = scripts::load_library(cx, library.name, code).await?;
     if library.functions.is_empty() {
         return Err(CommandError::text("ERR No functions registered"));
     }
-    let other_libraries = existing_libraries.all.iter().filter(|other| other.name != library.name);
+    libraries.retain(|other| other.name != library.name);
+    let other_libraries = libraries.iter();
     let other_bytes: usize = other_libraries.clone().map(|other| other.memory_bytes()).sum();
     if other_bytes + library.memory_bytes() > scripts::LIBRARIES_BYTES_MAX {
         return Err(CommandError::text(
@@ -82,8 +91,9 @@ async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> R
     {
         return Err(text_error(format!("ERR Function {} already exists", duplicate.name)));
     }
-    value::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hset", &[library.name.as_bytes(), code]).await?;
-    Ok(library.name)
+    let name = library.name.clone();
+    libraries.push(Rc::new(library));
+    Ok(name)
 }
 
 /// `FUNCTION DELETE library`.
@@ -174,4 +184,44 @@ pub async fn stats(cx: &CommandContext) -> CommandResult {
         ("functions_count", Reply::count(function_count)),
     ]);
     Ok(Reply::map([("running_script", running_script), ("engines", Reply::map([("LUA", lua)]))]))
+}
+
+/// `FUNCTION DUMP`.
+pub async fn dump(cx: &CommandContext) -> CommandResult {
+    Ok(Reply::Bulk(gyre_rdb::dump_libraries(
+        scripts::libraries(cx).await?.all.iter().map(|library| library.source.text()),
+    )))
+}
+
+/// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`: validates all libraries, and then stores them in one write.
+pub async fn restore(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
+    let is_policy = |name| is_keyword(args.get(3), name);
+    if args.len() > 4 {
+        return Err(too_many_arguments(args.get(0), args.get(1)));
+    }
+    if args.len() == 4 && !["flush", "append", "replace"].into_iter().any(is_policy) {
+        return Err(CommandError::text(
+            "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+        ));
+    }
+    let sources = gyre_rdb::restore_libraries(args.get(2), scripts::LIBRARIES_BYTES_MAX as u64)
+        .map_err(|_| CommandError::text("ERR DUMP payload version or checksum are wrong"))?;
+    let (libraries, commands) = (&mut scripts::libraries(cx).await?.all.clone(), &mut Vec::new());
+    if is_policy("flush") {
+        libraries
+            .drain(..)
+            .for_each(|library| put_command(commands, b"hdel", [library.name.as_bytes()].into_iter()));
+    }
+    for code in &sources {
+        // Unlike in `FUNCTION LOAD`, Redis does not quote the name.
+        if let Ok(library) = shebang::parse_library(code)
+            && !is_policy("replace")
+            && libraries.iter().any(|other| other.name == library.name)
+        {
+            return Err(text_error(format!("ERR Library {} already exists", library.name)));
+        }
+        let name = add_library(cx, libraries, code, is_policy("replace")).await?;
+        put_command(commands, b"hset", [name.as_bytes(), code].into_iter());
+    }
+    cx.rmw(FUNCTIONS_DB, LIBRARIES_KEY, &Rmw::Collection { commands }).await.map(|_| Reply::Ok)
 }

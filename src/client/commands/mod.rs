@@ -20,10 +20,12 @@ pub mod functions;
 pub mod gyre;
 pub mod info;
 pub mod latency;
+pub mod migrate;
 pub mod pubsub;
 pub mod replicas;
 pub mod scan;
 pub mod scripting;
+pub mod sentinel;
 pub mod server;
 pub mod slowlog;
 #[cfg(test)]

@@ -84,6 +84,14 @@ pub async fn kill(cx: &CommandContext) -> CommandResult {
     Err(CommandError::text("NOTBUSY No scripts in execution right now."))
 }
 
+/// `SCRIPT SHOW sha1`.
+pub async fn show(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
+    sources::find(cx, args.get(2))
+        .await?
+        .map(|source| Reply::bulk(source.text()))
+        .ok_or(CommandError::text("NOSCRIPT No matching script."))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -164,7 +164,7 @@ fn info_has_the_fields_that_client_libraries_read() {
     let mut client = Client::new();
     let info = client.info("");
     for field in [
-        "redis_version:7.4",
+        "redis_version:8.8",
         "redis_mode:standalone",
         "gyre_version:",
         "role:master",
@@ -201,7 +201,9 @@ fn client_list_shows_the_current_settings_of_the_calling_client() {
 #[test]
 fn every_immediate_command_succeeds_or_returns_an_error_code_when_given_its_minimum_number_of_arguments() {
     for command in table::all().iter().filter(|command| {
-        matches!(command.server_command().map(server_handler), Some(ServerHandler::Immediate(_)))
+        // SHUTDOWN would stop the test process.
+        command.name != "shutdown"
+            && matches!(command.server_command().map(server_handler), Some(ServerHandler::Immediate(_)))
     }) {
         let argument_count = command.arity.unsigned_abs() - command.name.split('|').count();
         let line = format!("{} {}", command.name.replace('|', " "), "x ".repeat(argument_count));

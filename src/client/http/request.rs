@@ -175,10 +175,20 @@ pub fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
         (None, None) => Ok(Precondition::Unconditional),
         (None, Some("*")) => Ok(Precondition::KeyAbsent),
         (Some("*"), None) => Ok(Precondition::KeyExists),
+        // A well-formed ETag from elsewhere, or a weak one, matches no version (RFC 9110, section 13.1.1).
+        (Some(etags), None) if etags.split(',').all(is_foreign_etag) => {
+            Ok(Precondition::KeyHasVersion(Version::ZERO))
+        }
         (Some(etag), None) => {
             let invalid_etag_error =
                 || Problem::bad_request("If-Match must be * or one ETag returned by GET");
-            parse_etag(etag).map(Precondition::KeyHasVersion).ok_or_else(invalid_etag_error)
+            let mut own_etags = etag.split(',').filter(|etag| !is_foreign_etag(etag));
+            own_etags
+                .next()
+                .filter(|_| own_etags.next().is_none())
+                .and_then(parse_etag)
+                .map(Precondition::KeyHasVersion)
+                .ok_or_else(invalid_etag_error)
         }
         (None, Some(_)) => Err(Problem::bad_request("If-None-Match must be * in a write")),
         (Some(_), Some(_)) => Err(Problem::bad_request("If-Match and If-None-Match cannot be combined")),
@@ -205,6 +215,12 @@ pub fn credentials(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
     let (name, password) = pair.split_at(pair.iter().position(|&byte| byte == b':')?);
     let name = if name.is_empty() { DEFAULT_USER_NAME } else { name };
     Some((name.to_vec(), password.get(1..)?.to_vec()))
+}
+
+fn is_foreign_etag(etag: &str) -> bool {
+    let opaque =
+        etag.trim().trim_start_matches("W/").strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    opaque.is_some_and(|opaque| !opaque.contains(['"', ' '])) && parse_etag(etag).is_none()
 }
 
 #[cfg(test)]

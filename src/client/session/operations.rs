@@ -36,6 +36,7 @@ impl Session {
         tick: &mut Tick<'_>,
     ) -> Dispatch {
         match operation {
+            KeyOp::Update(_) => unreachable!("an update runs as a transaction"),
             KeyOp::Get => self.start_read(request, ReadMode::Record, ReplyShape::Value, tick),
             KeyOp::Read { needs_value, reply } => {
                 let mode = if needs_value { ReadMode::Record } else { ReadMode::Versions };

@@ -1,7 +1,8 @@
 //! A node's part in backups: the write pause that makes the checkpoints of all nodes one consistent cut
 //! (`docs/decisions/backups.md`), and the time of the last backup.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
@@ -23,6 +24,19 @@ pub struct Backups {
     last_taken_at_seconds: AtomicU64,
     /// The number of checkpoints that exist.
     pub checkpoint_count: AtomicUsize,
+    /// Takes a backup for `SAVE`, and blocks until it is done. The server installs it at startup.
+    pub take: OnceLock<Arc<TakeBackup>>,
+    pub save: Arc<SaveState>,
+}
+
+/// The error is a message for the operator.
+pub type TakeBackup = dyn Fn() -> Result<(), String> + Send + Sync;
+
+/// The state of the last `SAVE` or `BGSAVE` on this node.
+#[derive(Default)]
+pub struct SaveState {
+    pub is_running: AtomicBool,
+    pub has_failed: AtomicBool,
 }
 
 impl Backups {
@@ -49,7 +63,7 @@ impl Backups {
     }
 
     pub fn is_in_progress(&self) -> bool {
-        self.checkpoint_count.load(Ordering::Relaxed) > 0
+        self.checkpoint_count.load(Ordering::Relaxed) > 0 || self.save.is_running.load(Ordering::Relaxed)
     }
 
     /// The Unix time of the last complete backup that includes this node; 0 if there was none.

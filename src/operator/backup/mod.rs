@@ -23,7 +23,7 @@ use serde_json::Value as Json;
 pub use location::Location;
 pub use restore::{RestoreMode, restore};
 pub use rollback::Selection;
-pub use take::{TakeOptions, take};
+pub use take::{TakeOptions, take, take_for_save};
 
 use super::import::ImportError;
 use super::status::{CliError, list_field};
@@ -47,6 +47,8 @@ pub enum BackupError {
     NoBackup { location: String },
     #[error("{url}: the location must be a directory or s3://BUCKET/PREFIX")]
     BadUrl { url: String },
+    #[error("a backup of the cluster could fill this node's disk; set backup-location")]
+    NoSpace,
     #[error(
         "the backups are of other clusters. To use one, give its full name, as `gyre backup list` prints it"
     )]

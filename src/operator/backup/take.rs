@@ -19,14 +19,23 @@ pub struct TakeOptions {
     pub keep_count: Option<NonZeroUsize>,
     /// Share no files with the previous backup.
     pub is_full: bool,
+    /// Fail if the backup is larger.
+    pub bytes_max: u64,
 }
 
-/// Takes a backup of the cluster that `client` connects to.
-pub fn take(client: &NodeClient, location: Location<'_>, options: TakeOptions) -> Result<(), BackupError> {
+/// Takes a backup of the cluster that `client` connects to. Returns a report for the operator.
+pub fn take(
+    client: &NodeClient,
+    location: Location<'_>,
+    options: TakeOptions,
+) -> Result<String, BackupError> {
     let (started_at, mut repository) = (Instant::now(), location.open()?);
     repository.begin()?;
     let mut older = repository.list_by_age()?;
     let (mut sessions, mut manifest) = create_checkpoints(client)?;
+    if manifest.total_bytes() > options.bytes_max {
+        return Err(BackupError::NoSpace);
+    }
     older.retain(|(name, older)| !name.is_empty() && older.cluster_id == manifest.cluster_id);
     let previous = older.last().filter(|_| !options.is_full).into_iter();
     let previous_files = HashMap::<_, _>::from_iter(
@@ -63,7 +72,7 @@ pub fn take(client: &NodeClient, location: Location<'_>, options: TakeOptions) -
     let (name, total_bytes, seconds) =
         (location.of_backup(&manifest), manifest.total_bytes(), manifest.taken_at_ms / 1_000);
     repository.commit(manifest)?;
-    println!(
+    let mut report = format!(
         "{name}: nodes: {}, total size: {}, copied: {}, time: {:.1} s",
         nodes.len(),
         HumanBytes(total_bytes),
@@ -78,9 +87,9 @@ pub fn take(client: &NodeClient, location: Location<'_>, options: TakeOptions) -
     if let Some(keep_count) = options.keep_count {
         let names = Vec::from_iter(older.into_iter().rev().skip(keep_count.get() - 1).map(|(name, _)| name));
         repository.delete(&names)?;
-        names.iter().for_each(|name| println!("Deleted the old backup {name}"));
+        names.iter().for_each(|name| report += &format!("\nDeleted the old backup {name}"));
     }
-    Ok(())
+    Ok(report)
 }
 
 /// Reads one file of a checkpoint, and hashes it.
@@ -104,4 +113,26 @@ impl Read for Download<'_> {
         }
         self.buffer.read(out)
     }
+}
+
+/// Takes the backup for `SAVE` or `BGSAVE` on `node`, as a client of the plaintext port with the user `default`.
+pub fn take_for_save(node: &crate::worker::node::Node) -> Result<(), BackupError> {
+    let (config, address) = (node.config.load_full(), node.local_member().client_addr);
+    let password = (!config.requirepass.is_empty()).then(|| config.requirepass.expose().to_string());
+    let client = NodeClient { host: address.host, port: address.port, user: None, password, tls: None };
+    let (text, keep_count, bytes_max) = match config.backup_location.as_str() {
+        "" => (
+            config.dir.join("backups").display().to_string(),
+            Some(NonZeroUsize::MIN),
+            node.store.disk_stats().spare_bytes() / 2,
+        ),
+        location => (location.into(), None, u64::MAX),
+    };
+    let report = take(
+        &client,
+        Location { text: &text, encryption_key_file: None },
+        TakeOptions { keep_count, is_full: false, bytes_max },
+    )?;
+    tracing::info!(report, "took a backup");
+    Ok(())
 }

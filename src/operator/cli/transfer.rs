@@ -43,6 +43,7 @@ pub(super) fn export_command() -> Command {
     let file = Arg::new("file").value_name("FILE").required(true).value_parser(value_parser!(PathBuf));
     client_command("export", "Export all keys to an RDB file that redis-server can load")
         .arg(file.help("Output file, such as dump.rdb; an existing file is replaced"))
+        .arg(flag("valkey").help("Write the format of Valkey 9, which differs for hashes with field expiry"))
 }
 
 pub(super) fn backup_command() -> Command {
@@ -111,8 +112,13 @@ pub(super) fn run_backup(matches: &ArgMatches) -> Result<(), BackupError> {
         None => backup::take(
             &node_client(matches),
             location(matches),
-            TakeOptions { keep_count: matches.get_one("keep").copied(), is_full: matches.get_flag("full") },
-        ),
+            TakeOptions {
+                keep_count: matches.get_one("keep").copied(),
+                is_full: matches.get_flag("full"),
+                bytes_max: u64::MAX,
+            },
+        )
+        .map(|report| println!("{report}")),
     }
 }
 

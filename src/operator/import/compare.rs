@@ -77,11 +77,12 @@ impl Comparer {
     }
 
     fn difference(&self, key: &DumpedKey, actual: Option<(Vec<u8>, Option<u64>)>) -> Option<&'static str> {
+        let expired_until_ms = now_ms() + self.expiry_tolerance_ms;
+        let canonical = |payload: &[u8]| canonical(payload, expired_until_ms);
         let Some((payload, expiry_ms)) = actual else {
-            return key
-                .expiry_ms
-                .is_none_or(|at_ms| at_ms > now_ms() + self.expiry_tolerance_ms)
-                .then_some("missing in Gyre");
+            let has_expired = key.expiry_ms.is_some_and(|at_ms| at_ms <= expired_until_ms)
+                || canonical(&key.payload).is_some_and(|value| value.is_empty_collection());
+            return (!has_expired).then_some("missing in Gyre");
         };
         let is_same_expiry = match (key.expiry_ms, expiry_ms) {
             (Some(one), Some(other)) => one.abs_diff(other) <= self.expiry_tolerance_ms,
@@ -99,7 +100,7 @@ impl Comparer {
 
 /// Decodes `payload`, and removes what does not belong to the value: the order of unordered elements, the encoding of
 /// a HyperLogLog, and the statistics of consumer groups, which Redis does not replicate either.
-fn canonical(payload: &[u8]) -> Option<Value> {
+fn canonical(payload: &[u8], expired_until_ms: u64) -> Option<Value> {
     let mut value = gyre_rdb::restore(payload, DECODED_BYTES_MAX).ok()?;
     match &mut value {
         Value::String(string) => {
@@ -107,7 +108,17 @@ fn canonical(payload: &[u8]) -> Option<Value> {
                 *string = sketch.registers().collect();
             }
         }
-        Value::List(_) => {}
+        Value::List(_) | Value::Bloom(_) => {}
+        Value::Json(text) => {
+            *text = serde_json::from_slice::<serde_json::Value>(text).ok()?.to_string().into();
+        }
+        Value::ExpiringHash(fields) => {
+            fields.retain(|(.., expiry_ms)| expiry_ms.is_none_or(|at_ms| at_ms > expired_until_ms));
+            fields.sort_unstable();
+            if fields.iter().all(|(.., expiry_ms)| expiry_ms.is_none()) {
+                value = Value::Hash(fields.drain(..).map(|(name, value, _)| (name, value)).collect());
+            }
+        }
         Value::Set(members) => members.sort_unstable(),
         Value::Hash(fields) => fields.sort_unstable(),
         Value::SortedSet(members) => members.sort_unstable_by(|one, other| one.0.cmp(&other.0)),

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Instant;
 
-use gyre_rdb::RdbWriter;
+use gyre_rdb::{Dialect, RdbWriter};
 
 use super::server::{ExpirySource, PROGRESS_TEMPLATE, databases, for_each_key, libraries};
 use super::{ImportError, TransferSummary, sink};
@@ -14,12 +14,12 @@ use crate::operator::status::{NodeClient, progress_bar};
 
 /// Writes all keys and function libraries to an RDB file, reading them through `client`. The file appears at
 /// `path` only once it is complete.
-pub fn export(client: &NodeClient, path: &Path) -> Result<(), ImportError> {
+pub fn export(client: &NodeClient, path: &Path, dialect: Dialect) -> Result<(), ImportError> {
     let started = Instant::now();
     let mut partial_path = path.as_os_str().to_owned();
     partial_path.push(".part");
     let partial_path = Path::new(&partial_path);
-    let write_result = write_rdb_file(client, partial_path).and_then(|summary| {
+    let write_result = write_rdb_file(client, partial_path, dialect).and_then(|summary| {
         fs::rename(partial_path, path).map_err(ImportError::io(path))?;
         Ok(summary)
     });
@@ -33,13 +33,18 @@ pub fn export(client: &NodeClient, path: &Path) -> Result<(), ImportError> {
     Ok(())
 }
 
-fn write_rdb_file(client: &NodeClient, path: &Path) -> Result<TransferSummary, ImportError> {
+fn write_rdb_file(
+    client: &NodeClient,
+    path: &Path,
+    dialect: Dialect,
+) -> Result<TransferSummary, ImportError> {
     let name = format!("{}:{}", client.host, client.port);
     let mut connection = sink::connect(client)?;
     let io_error = ImportError::io(path);
     // Only the file's owner may read it, because it contains all keys and values.
     let create_result = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    let mut file = RdbWriter::new(BufWriter::new(create_result.map_err(&io_error)?)).map_err(&io_error)?;
+    let mut file =
+        RdbWriter::new(BufWriter::new(create_result.map_err(&io_error)?), dialect).map_err(&io_error)?;
     for library in libraries(&mut connection).map_err(|error| client.error(&error))? {
         file.add_library(&library).map_err(&io_error)?;
     }

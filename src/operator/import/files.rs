@@ -174,7 +174,8 @@ fn import_rdb<R: BufRead>(
     for item in file.by_ref() {
         match item {
             Ok(FileItem::Library(source)) => load_library(target, &source, summary)?,
-            Ok(FileItem::Entry(entry)) => {
+            Ok(FileItem::Entry(mut entry)) => {
+                entry.value.iter_mut().for_each(|value| value.map_field_expiries(map_expiry));
                 queue_entry(&mut sink, summary, &entry, entry.expiry_ms.map(map_expiry))?;
             }
             Err(read_error) => error = Some(read_error),

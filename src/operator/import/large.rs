@@ -59,11 +59,13 @@ impl LargeCollection {
     fn add_elements(&self, connection: &mut Connection, key: &str) -> RedisResult<bool> {
         let (mut pipeline, mut bytes, mut result) = (redis::pipe(), 0, Ok(true));
         let mut add = |part: Value, is_last: bool| {
-            let Some(command) = add_command(key, &part).filter(|_| matches!(result, Ok(true))) else {
+            let Some(commands) = add_commands(key, &part).filter(|_| matches!(result, Ok(true))) else {
                 return result.iter_mut().for_each(|is_written| *is_written = false);
             };
-            bytes += command.get_packed_command().len();
-            pipeline.add_command(command);
+            for command in commands {
+                bytes += command.get_packed_command().len();
+                pipeline.add_command(command);
+            }
             if is_last || bytes >= PIPELINE_BYTES {
                 result =
                     pipeline.cmd("EXPIRE").arg(key).arg(TIME_MAX.as_secs()).exec(connection).map(|()| true);
@@ -103,7 +105,7 @@ impl LargeCollection {
 }
 
 /// The command that adds the elements of `part` to `key`.
-fn add_command(key: &str, part: &Value) -> Option<Cmd> {
+fn add_commands(key: &str, part: &Value) -> Option<Vec<Cmd>> {
     let mut command = Cmd::new();
     match part {
         Value::List(values) => command.arg("RPUSH").arg(key).arg(values),
@@ -112,7 +114,16 @@ fn add_command(key: &str, part: &Value) -> Option<Cmd> {
         Value::SortedSet(members) => members
             .iter()
             .fold(command.arg("ZADD").arg(key), |command, (name, score)| command.arg(score).arg(name)),
-        Value::String(_) | Value::Stream(_) => return None,
+        Value::ExpiringHash(fields) => {
+            return Some(Vec::from_iter(fields.iter().map(|(name, value, expiry_ms)| {
+                redis::cmd("HSETEX")
+                    .arg(key)
+                    .arg(expiry_ms.map(|ms| ("PXAT", ms)))
+                    .arg(("FIELDS", 1, name, value))
+                    .take()
+            })));
+        }
+        Value::String(_) | Value::Stream(_) | Value::Json(_) | Value::Bloom(_) => return None,
     };
-    Some(command)
+    Some(vec![command])
 }

@@ -16,7 +16,7 @@ use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
-use gyre_commands::args::parse_text;
+use gyre_commands::args::{is_keyword, parse_text};
 use gyre_commands::error::ErrorCode;
 use gyre_commands::{CommandSpec, KeyFlags, ServerCommand, Traits, table};
 use gyre_protocol::{Args, OwnedArgs};
@@ -135,6 +135,8 @@ impl AofReplay {
             self.db = parse_text(db).unwrap_or(self.db);
         }
         postpone_expiry_argument(&mut argv);
+        postpone_restored_fields(&mut argv);
+        remove_idempotency_option(&mut argv);
         Cmd::new().arg(&argv).write_packed_command(&mut self.encoded_commands);
         self.pending_commands.push((self.db, argv.iter().collect()));
         let is_full =
@@ -217,15 +219,51 @@ impl AofReplay {
                 // script has set was never postponed. An expiry time that equals `EXPIRY_MS_MAX` was
                 // capped when it was postponed, so its original value is unknown.
                 let is_postponed = |expiry_ms: &u64| (POSTPONEMENT_MS..EXPIRY_MS_MAX).contains(expiry_ms);
-                key.expiry_ms = key.expiry_ms.map(|expiry_ms| {
+                let original = |expiry_ms| {
                     if is_postponed(&expiry_ms) { expiry_ms - POSTPONEMENT_MS } else { expiry_ms }
-                });
+                };
+                key.expiry_ms = key.expiry_ms.map(original);
+                if key.payload.first() == Some(&gyre_rdb::EXPIRING_HASH) {
+                    let mut hash = gyre_rdb::restore(&key.payload, u64::MAX).map_err(ImportError::staging)?;
+                    hash.map_field_expiries(original);
+                    key.payload = gyre_rdb::dump(&hash);
+                }
                 key.queue_write(db, &mut sink)
             })?;
         }
         bar.finish_and_clear();
         summary.add(sink.drain()?);
         Ok(summary)
+    }
+}
+
+/// Postpones the field expiry times in the payload of a `RESTORE`.
+fn postpone_restored_fields(argv: &mut [Vec<u8>]) {
+    if let [name, _, _, payload, ..] = argv
+        && is_keyword(name, "restore")
+        && let Ok(mut hash @ gyre_rdb::Value::ExpiringHash(_)) =
+            gyre_rdb::restore(payload, u64::from(u32::MAX))
+    {
+        hash.map_field_expiries(postponed_expiry_ms);
+        *payload = gyre_rdb::dump(&hash);
+    }
+}
+
+/// Removes `IDMP` or `IDMPAUTO` from an `XADD`. Redis logs the option with the generated ID, which a client may not send.
+fn remove_idempotency_option(argv: &mut CommandArgs) {
+    if !argv.first().is_some_and(|name| is_keyword(name, "xadd")) {
+        return;
+    }
+    let mut index = 2;
+    while let Some(option) = argv.get(index).map(|option| option.to_ascii_uppercase()) {
+        let has_operator = argv.get(index + 1).is_some_and(|next| next == b"=" || next == b"~");
+        match option.as_slice() {
+            b"IDMP" => drop(argv.drain(index..argv.len().min(index + 3))),
+            b"IDMPAUTO" => drop(argv.drain(index..argv.len().min(index + 2))),
+            b"MAXLEN" | b"MINID" | b"LIMIT" => index += 2 + usize::from(has_operator),
+            b"NOMKSTREAM" | b"KEEPREF" | b"DELREF" | b"ACKED" => index += 1,
+            _ => break,
+        }
     }
 }
 
@@ -296,6 +334,14 @@ fn is_command(name: &[u8], command: ServerCommand) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_logged_xadd_loses_only_its_idempotency_option() {
+        let mut argv: CommandArgs =
+            "XADD IDMP MAXLEN = 5 IDMP p i 1-0 IDMP v".split(' ').map(Vec::from).collect();
+        remove_idempotency_option(&mut argv);
+        assert_eq!(argv.join(&b' '), b"XADD IDMP MAXLEN = 5 1-0 IDMP v");
+    }
 
     #[test]
     fn expiry_times_and_ttls_are_postponed() {

@@ -147,7 +147,7 @@ pub(super) fn copy_libraries(
     match libraries(connection) {
         Ok(libraries) => libraries.iter().try_for_each(|library| load_library(target, library, summary))?,
         Err(error) if error.code().is_some() => {
-            summary.record_failure(b"function libraries (FUNCTION LIST)", &error_text(&error))
+            summary.record_failure(b"function libraries (FUNCTION LIST)", &error_text(&error));
         }
         Err(error) => return Err(shard.error()(error)),
     }

@@ -43,7 +43,7 @@ pub(super) fn verify(target: &NodeClient, shards: &[Shard]) -> Result<u64, Impor
             (shard_databases(shard, connection)?, ExpirySource::of(connection));
         let bar = progress_bar(estimate, PROGRESS_TEMPLATE);
         let mut report_all = |differences: Vec<Difference>| {
-            differences.iter().for_each(|Difference { db, key, reason }| report(*db, &key.name, reason))
+            differences.iter().for_each(|Difference { db, key, reason }| report(*db, &key.name, reason));
         };
         for db in databases {
             for_each_key(connection, &shard.name(), (db, expiry_source), &bar, |key| {

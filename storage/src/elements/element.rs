@@ -3,10 +3,11 @@
 use std::cmp::Ordering;
 
 use super::ElementId;
+use super::attributes::FieldAttributes;
 use super::sequence::{Item, Key, Sequence};
 use super::small_bytes::SmallBytes;
 use crate::varint;
-use crate::version::{Hlc, Version};
+use crate::version::{Hlc, UnixMillis, Version};
 
 /// An element that has not been deleted.
 #[derive(Clone, Debug)]
@@ -21,7 +22,20 @@ pub struct Element {
 impl Element {
     /// Creates the element called `name`. `value` has the format of [`Element::value`].
     pub fn new(id: ElementId, version: Version, name: &[u8], value: &[u8]) -> Element {
-        let mut content = Vec::with_capacity(name.len() + value.len() + 5);
+        Element::with_attributes(id, version, name, value, FieldAttributes::default())
+    }
+
+    /// Like [`Element::new`], for a hash field.
+    pub fn with_attributes(
+        id: ElementId,
+        version: Version,
+        name: &[u8],
+        value: &[u8],
+        attributes: FieldAttributes,
+    ) -> Element {
+        let mut content =
+            Vec::with_capacity(FieldAttributes::ENCODED_BYTES_MAX + name.len() + value.len() + 5);
+        attributes.encode(&mut content);
         varint::put(&mut content, name.len() as u64);
         content.extend_from_slice(name);
         content.extend_from_slice(value);
@@ -29,7 +43,7 @@ impl Element {
     }
 
     /// Decodes an element from a row; `None` if `content` is malformed.
-    pub(crate) fn from_row(id: ElementId, version: Version, content: &[u8]) -> Option<Element> {
+    pub fn from_row(id: ElementId, version: Version, content: &[u8]) -> Option<Element> {
         split_content(content)?;
         Some(Element { id, version, content: SmallBytes::from(content) })
     }
@@ -43,6 +57,21 @@ impl Element {
     /// member. It is empty for a set member.
     pub fn value(&self) -> &[u8] {
         split_content(&self.content).map_or(&[], |(_, value)| value)
+    }
+
+    /// The attributes of a hash field. Other elements have the default.
+    pub fn attributes(&self) -> FieldAttributes {
+        FieldAttributes::split(&self.content).unwrap_or_default().0
+    }
+
+    /// Whether this is a hash field that has expired by `now`.
+    pub fn is_expired(&self, now: UnixMillis) -> bool {
+        self.attributes().expiry.is_some_and(|at| at <= now)
+    }
+
+    /// The encoded form that [`Element::from_row`] accepts.
+    pub fn content(&self) -> &[u8] {
+        &self.content
     }
 
     /// The memory that the element takes, in bytes.
@@ -100,7 +129,7 @@ impl Item for (ElementId, Version) {
 
 /// Splits an element's content into name and value.
 pub(super) fn split_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (name_len, name_and_value) = varint::take(content)?;
+    let (name_len, name_and_value) = varint::take(FieldAttributes::split(content)?.1)?;
     name_and_value.split_at_checked(usize::try_from(name_len).ok()?)
 }
 

@@ -22,10 +22,14 @@ pub enum ElementKind {
     Stream = 7,
     /// An entry of a stream.
     StreamEntry = 8,
+    /// A JSON document, which is a single element.
+    Json = 9,
+    /// A part of a Bloom filter.
+    Bloom = 10,
 }
 
 impl ElementKind {
-    pub const COUNT: usize = 9;
+    pub const COUNT: usize = 11;
     pub(crate) const ALL: [ElementKind; ElementKind::COUNT] = [
         ElementKind::Metadata,
         ElementKind::Hash,
@@ -36,17 +40,26 @@ impl ElementKind {
         ElementKind::Sketch,
         ElementKind::Stream,
         ElementKind::StreamEntry,
+        ElementKind::Json,
+        ElementKind::Bloom,
     ];
 
     /// The kinds that are Redis key types.
-    pub const TYPES: [ElementKind; 5] =
-        [ElementKind::Hash, ElementKind::Set, ElementKind::SortedSet, ElementKind::List, ElementKind::Stream];
+    pub const TYPES: [ElementKind; 7] = [
+        ElementKind::Hash,
+        ElementKind::Set,
+        ElementKind::SortedSet,
+        ElementKind::List,
+        ElementKind::Stream,
+        ElementKind::Json,
+        ElementKind::Bloom,
+    ];
 
-    /// This kind's bit in a one-byte mask. `StreamEntry` shares the bit of `Stream`. The two kinds need no
+    /// This kind's bit in a mask. `StreamEntry` shares the bit of `Stream`. The two kinds need no
     /// separate bits, because a [projection](super::Elements::projection) (a partial copy of a key's
     /// elements) that omits one of these kinds also omits the other.
-    pub(crate) fn bit(self) -> u8 {
-        1 << (self as u8).min(ElementKind::Stream as u8)
+    pub(crate) fn bit(self) -> u16 {
+        1 << if self == ElementKind::StreamEntry { ElementKind::Stream as u8 } else { self as u8 }
     }
 
     /// Decodes a kind from the number that represents it in rows and messages.

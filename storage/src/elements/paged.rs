@@ -138,7 +138,10 @@ impl Elements {
             put_version(out, version);
         }
         [self.hash_sum, self.group_hash_sum].into_iter().for_each(|sum| put_u64(out, sum));
-        [self.bytes].into_iter().chain(self.live_counts).for_each(|number| varint::put(out, number as u64));
+        [self.bytes, self.expiring_field_count]
+            .into_iter()
+            .chain(self.live_counts)
+            .for_each(|number| varint::put(out, number as u64));
         self.metadata_rows()
             .for_each(|(id, version, content)| put_element_row(&mut metadata, id, version, content));
         put_length_prefixed(out, &metadata);
@@ -166,7 +169,10 @@ impl Elements {
         let (reader, mut elements) = (&mut Reader::new(summary), Elements::default());
         let versions = [reader.version()?, reader.version()?, reader.version()?, reader.version()?];
         (elements.hash_sum, elements.group_hash_sum) = (reader.u64()?, reader.u64()?);
-        for number in [&mut elements.bytes].into_iter().chain(&mut elements.live_counts) {
+        for number in [&mut elements.bytes, &mut elements.expiring_field_count]
+            .into_iter()
+            .chain(&mut elements.live_counts)
+        {
             *number =
                 usize::try_from(reader.varint()?).ok().filter(|number| *number < 1 << 56).ok_or(Malformed)?;
         }

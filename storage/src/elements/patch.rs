@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use super::element::{Element, split_content};
 use super::watermarks::is_valid_watermark;
 use super::{ElementId, ElementKind, Elements, StreamTrim};
 use crate::varint;
@@ -87,6 +88,11 @@ impl Patch {
     /// Whether the patch has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Sets `element`, with its attributes. Its version is ignored.
+    pub fn put_element(&mut self, element: &Element) {
+        self.put_entry(element.id, Some(&element.content));
     }
 
     /// The length of the encoded form.
@@ -193,12 +199,8 @@ pub(super) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>
     let (content, tail) = tail.split_at_checked(length.saturating_sub(1))?;
     let is_valid_metadata =
         || if id == VERSION_DIRECTIVE { content.len() == 16 } else { is_valid_watermark(id, content) };
-    let is_valid =
-        length == 0 || id.kind == ElementKind::Metadata && is_valid_metadata() || is_valid_content(content);
+    let is_valid = length == 0
+        || id.kind == ElementKind::Metadata && is_valid_metadata()
+        || split_content(content).is_some();
     (is_valid && !id.exceeds_string_limit()).then_some(((length > 0).then_some(content), tail))
-}
-
-/// Whether `content` starts with a name length followed by at least that many bytes.
-fn is_valid_content(content: &[u8]) -> bool {
-    varint::take(content).is_some_and(|(name_len, remaining)| remaining.len() as u64 >= name_len)
 }

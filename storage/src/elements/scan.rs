@@ -39,6 +39,12 @@ impl ElementScan {
     }
 }
 
+impl From<Vec<Element>> for ElementScan {
+    fn from(elements: Vec<Element>) -> ElementScan {
+        ElementScan { order: Order::Spooled(elements.into()), is_reversed: false }
+    }
+}
+
 impl Iterator for ElementScan {
     type Item = Element;
 

@@ -34,7 +34,7 @@ impl Spool {
         let (mut buffer, mut bytes) = (Vec::new(), 0);
         while bytes <= space.buffer_bytes() {
             let Some(element) = elements.next() else {
-                return Spool { len: buffer.len(), block: Arc::new(buffer), ..Spool::default() };
+                return buffer.into();
             };
             bytes += element.memory_bytes();
             buffer.push(element);
@@ -55,6 +55,12 @@ impl Spool {
             }
         }
         spool
+    }
+}
+
+impl From<Vec<Element>> for Spool {
+    fn from(elements: Vec<Element>) -> Spool {
+        Spool { len: elements.len(), block: Arc::new(elements), ..Spool::default() }
     }
 }
 

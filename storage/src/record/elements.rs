@@ -1,7 +1,7 @@
 //! The encoded form of a record that contains collection elements:
 //!
 //! ```text
-//! marker u8 = 64 | omitted kinds u8 | head length u32 | head (a record without elements) | elements
+//! marker u8 = 64 | omitted kinds u16 | head length u32 | head (a record without elements) | elements
 //! element = ID (kind u8, u128 BE) | version (hlc u64, node u64) | length varint | content
 //! ```
 //!
@@ -19,7 +19,8 @@ use crate::version::Hlc;
 use crate::wire::Reader;
 
 pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
-    let mut out = vec![ELEMENTS_MARKER, elements.omitted_kinds()];
+    let mut out = vec![ELEMENTS_MARKER];
+    out.extend(elements.omitted_kinds().to_le_bytes());
     out.extend_from_slice(&u32::try_from(head.len()).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(head);
     let _ = elements.for_each_row_since(Hlc::ZERO, |id, version, content| {
@@ -31,14 +32,14 @@ pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
 
 /// Returns `None` if `bytes` is malformed.
 pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
-    let ([_, omitted_kinds], rest) = bytes.split_first_chunk()?;
+    let ([_, omitted_kinds @ ..], rest) = bytes.split_first_chunk::<3>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (head, rows) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
     if head.first() == Some(&ELEMENTS_MARKER) {
         return None;
     }
     let (record, mut elements) = (Record::decode(head).ok()?, Elements::default());
-    elements.add_omitted_kinds(*omitted_kinds);
+    elements.add_omitted_kinds(u16::from_le_bytes(*omitted_kinds));
     // Bulk-load mode defers building the index that orders a sorted set by score. Most records from peers are
     // only merged and never need that index, so `end_bulk_load` is deliberately not called. The index is
     // built on first use instead.

@@ -172,6 +172,9 @@ impl Store {
 
     /// Applies the written rows of `batch` to the row cache, the paged collections and the key counts.
     fn apply_to_memory(&self, batch: &mut Batch, mut paged_rows: PagedRows) {
+        if batch.has_expiring_field {
+            self.has_seen_expiring_fields.store(true, Ordering::Relaxed);
+        }
         self.newest.fetch_max(batch.newest_timestamp().0, Ordering::SeqCst);
         let visibility = self.visibility();
         let mut expiry_transitions = self.finish_paged_commits(&mut paged_rows, &visibility);

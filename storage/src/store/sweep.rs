@@ -23,16 +23,17 @@
 //! the result of a read nor the key's digest, which does not cover values. Sweeps need not be durable: if a
 //! crash undoes a sweep, the index entry is restored too, and the sweep is repeated.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 use super::Store;
 use super::hints::PASS_ATTEMPTS_MAX;
 use crate::batch::Batch;
-use crate::elements::{ElementId, Elements};
+use crate::elements::{ElementId, Elements, with_page_reads};
 use crate::encode::{assemble_row, decode_row_key, decode_row_value, put_key};
 use crate::engine::{Advance, Tier};
 use crate::error::StorageError;
-use crate::expiry::{self, DueEntry};
+use crate::expiry::{self, DueEntry, DueFields};
 use crate::family::Family;
 use crate::flush_version;
 use crate::key::{KeyRef, Projection};
@@ -63,6 +64,8 @@ pub struct SweepStep {
     /// The database and name of each key that its primary must delete: expired collections that still exist,
     /// and swept strings that still have elements.
     pub expired: Vec<(u8, Vec<u8>)>,
+    /// The expired hash fields. Like those of expired collections, their entries stay until the primary has deleted them.
+    pub expired_fields: Vec<DueFields>,
     /// The earliest expiry time among the due entries.
     pub earliest_expiry: Option<UnixMillis>,
     /// Where to continue; `None` when the pass has no more due entries.
@@ -85,9 +88,14 @@ impl Store {
             next: (due.len() >= limit).then_some(SweepPass { last_index_key }),
             ..SweepStep::default()
         };
-        let (collection_entries, due): (Vec<DueEntry>, Vec<DueEntry>) =
-            due.into_iter().partition(|due| due.cell == Cell::Element { id: ElementId::EXPIRY });
-        step.expired = self.find_expired_collections(collection_entries)?;
+        let mut batch = Batch::default();
+        step.expired_fields =
+            self.find_expired_fields(&due, |entry| batch.delete(Family::Expiry, &expiry::index_key(entry)))?;
+        let (collection_entries, due): (Vec<DueEntry>, Vec<DueEntry>) = due
+            .into_iter()
+            .filter(|due| due.cell.hash_field().is_none())
+            .partition(|due| due.cell == Cell::Element { id: ElementId::EXPIRY });
+        step.expired = self.find_expired_collections(collection_entries, batch)?;
         let acquired_entries: Vec<&DueEntry> = self.begin_sweeping(&due);
         step.entries_skipped = due.len() - acquired_entries.len();
         let _in_flight_guard = self.tree.marks.register_commit();
@@ -119,14 +127,53 @@ impl Store {
         sweep_result.map(|_| step)
     }
 
+    /// Whether this process has stored or swept a hash field with an expiry.
+    pub fn has_seen_expiring_fields(&self) -> bool {
+        self.has_seen_expiring_fields.load(Ordering::Relaxed)
+    }
+
+    /// The hash fields of `due` that are unchanged since their index entries were written. Calls `obsolete` with the
+    /// entries of the other fields. May block.
+    pub fn find_expired_fields(
+        &self,
+        due: &[DueEntry],
+        mut obsolete: impl FnMut(&DueEntry),
+    ) -> Result<Vec<DueFields>, StorageError> {
+        let (mut by_key, mut expired) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for (id, entry) in due.iter().filter_map(|entry| Some((entry.cell.hash_field()?, entry))) {
+            by_key.entry((entry.db, &entry.key)).or_default().push((id, entry));
+        }
+        if by_key.is_empty() {
+            return Ok(expired);
+        }
+        self.has_seen_expiring_fields.store(true, Ordering::Relaxed);
+        for ((db, key), entries) in by_key {
+            let (mut all_ids, mut ids) = (Vec::new(), Vec::new());
+            entries.iter().for_each(|(id, _)| id.put(&mut all_ids));
+            let record = self.read(KeyRef::new(db, key).with_projection(Projection::Elements(&all_ids)))?;
+            for (id, entry) in entries {
+                let version = with_page_reads(|| record.elements()?.with_element(id, |field| field.version))?;
+                // An older version means that the row is still being committed.
+                if version.is_some_and(|version| version <= entry.version) {
+                    id.put(&mut ids);
+                } else {
+                    obsolete(entry);
+                }
+            }
+            expired.extend((!ids.is_empty()).then(|| DueFields { db, key: key.clone(), ids }));
+        }
+        Ok(expired)
+    }
+
     /// Processes the due index entries of collections. Returns the database and name of each collection that
     /// still exists and whose expiry has not changed since its index entry was written. Deletes the remaining
     /// entries from the index.
     fn find_expired_collections(
         &self,
         collection_entries: Vec<DueEntry>,
+        mut batch: Batch,
     ) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
-        let (mut expired_keys, mut batch) = (Vec::new(), Batch::default());
+        let mut expired_keys = Vec::new();
         for entry in collection_entries {
             let record =
                 self.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;

@@ -128,8 +128,8 @@ fn an_orphaned_collection_is_examined_and_deleted_without_loading_it(disk: &Disk
     fill(&store, 500);
     write(&store, 2, (1..500).map(|member| (member, Some(0))));
     let is_loaded = |record: &Record| record.rows(key()).count() > 10;
-    assert_eq!(store.delete_orphaned_rows(range, is_loaded), Ok(Hlc(1)));
-    assert_eq!(store.delete_orphaned_rows(range, |_| true), Ok(Hlc(u64::MAX)));
+    assert_eq!(store.delete_orphaned_rows(range, &false.into(), is_loaded), Ok(Hlc(1)));
+    assert_eq!(store.delete_orphaned_rows(range, &false.into(), |_| true), Ok(Hlc(u64::MAX)));
     assert!(store.load(key()).unwrap().is_absent() && store.read_rows(key()).unwrap().is_absent());
 }
 

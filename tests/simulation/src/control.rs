@@ -168,15 +168,21 @@ impl Node {
                     self.replay_hint(env, target, hint);
                 }
             }
-            ControlEffect::DeleteExpired { db, key } => {
+            deletion @ (ControlEffect::DeleteExpired { .. } | ControlEffect::DeleteExpiredFields(_)) => {
                 let Some(Process { control, .. }) = &mut self.process else { return };
                 control.last_sequence_number += 1;
                 control.last_operation_at = env.queue.now();
                 let tag = Tag(CONTROL_TAG_BIT
                     | (self.index as u64) << NODE_INDEX_SHIFT
                     | control.last_sequence_number);
-                self.step(env, CONTROL_WORKER, |core, shell, now| {
-                    core.delete_if_expired(shell, now, tag, KeyRef::new(db, &key));
+                self.step(env, CONTROL_WORKER, |core, shell, now| match &deletion {
+                    ControlEffect::DeleteExpired { db, key } => {
+                        core.delete_if_expired(shell, now, tag, KeyRef::new(*db, key));
+                    }
+                    ControlEffect::DeleteExpiredFields(fields) => {
+                        core.delete_expired_fields(shell, now, tag, fields);
+                    }
+                    _ => unreachable!("the effect is a deletion"),
                 });
             }
             ControlEffect::Evict(_) => unreachable!("simulated nodes have no data size limit"),

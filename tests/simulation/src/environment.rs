@@ -24,7 +24,7 @@ use crate::network::Network;
 use crate::node::node_id;
 use crate::plan::RunPlan;
 use crate::planted_bug::PlantedBug;
-use crate::queue::{MS, Micros, Queue};
+use crate::queue::{MS, Micros, Queue, SECOND};
 use crate::random::Random;
 use crate::transactions::ForwardedRequest;
 
@@ -61,6 +61,8 @@ pub(crate) struct Env {
     pub(crate) keys_with_dropped_siblings: Vec<usize>,
     /// Whether clients use client-side caching, so that nodes track the keys that clients have read.
     pub(crate) are_keys_tracked: bool,
+    /// Whether the sets of the workload are hashes with field expiry. That needs a fast expiry sweeper.
+    pub(crate) has_expiring_fields: bool,
     /// Invalidations of client-side cache entries that are not yet delivered, each with the index of the node
     /// whose clients will receive it.
     pub(crate) invalidations: Vec<(usize, Invalidation)>,
@@ -141,6 +143,7 @@ impl Env {
             bug: plan.bug,
             trace: plan.trace,
             keys_with_dropped_siblings: Vec::new(),
+            has_expiring_fields: plan.sweep_interval < SECOND,
             are_keys_tracked: plan.has_client_caching,
             invalidations: Vec::new(),
             finished_operations: Vec::new(),

@@ -401,12 +401,27 @@ fn start_operation(
             );
             return None;
         }
+        Action::AddMember if shell.env.has_expiring_fields => {
+            // The member outlives the run. The sweeper deletes the other field, in a race with later additions.
+            for (ttl_ms, name) in [(&b"999999999"[..], &marker_of(tag)[..]), (b"50", b"")] {
+                put_command(
+                    &mut commands,
+                    b"hsetex",
+                    [b"PX", ttl_ms, b"FIELDS", b"1", name, b""].into_iter(),
+                );
+            }
+            Rmw::Collection { commands: &commands }
+        }
         Action::AddMember => {
             put_command(&mut commands, b"sadd", [&marker_of(tag)[..]].into_iter());
             Rmw::Collection { commands: &commands }
         }
         Action::RemoveMember { added_by } => {
-            put_command(&mut commands, b"srem", [&marker_of(added_by)[..]].into_iter());
+            put_command(
+                &mut commands,
+                if shell.env.has_expiring_fields { b"hdel" } else { b"srem" },
+                [&marker_of(added_by)[..]].into_iter(),
+            );
             Rmw::Collection { commands: &commands }
         }
         Action::Push { is_left } => {

@@ -91,6 +91,6 @@ fn covers(record: &Record, other: &Record, key: KeyRef<'_>) -> bool {
     omitted_kinds(other) & !omitted_kinds(record) == 0 && other.rows_missing_in(record, key).next().is_none()
 }
 
-fn omitted_kinds(record: &Record) -> u8 {
+fn omitted_kinds(record: &Record) -> u16 {
     record.elements().map_or(0, Elements::omitted_kinds)
 }

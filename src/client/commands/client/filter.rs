@@ -1,10 +1,12 @@
 //! The filters that select connections for `CLIENT LIST` and `CLIENT KILL`.
 
+use gyre_cluster::time::MonoMicros;
 use gyre_commands::CommandError;
 use gyre_commands::args::{is_keyword, parse_text, printable};
 use gyre_commands::error::text_error;
 use gyre_protocol::{Args, parse_i64};
 
+use crate::client::client_info;
 use crate::client::commands::args::parse_switch;
 use crate::client::registry::ClientEntry;
 
@@ -18,6 +20,7 @@ pub enum ClientKind {
     #[strum(serialize = "replica", serialize = "slave")]
     Replica,
     /// In Redis, the connection of a master, which sends the replication stream.
+    #[strum(serialize = "master", serialize = "primary")]
     Master,
     /// A client that has pub/sub subscriptions.
     Pubsub,
@@ -35,105 +38,106 @@ impl ClientKind {
     }
 }
 
-/// The connections that `CLIENT LIST` shows.
-#[derive(Debug, PartialEq, Eq)]
-pub enum ListFilter {
-    /// Every connection.
-    All,
-    /// The connections of one kind.
-    ClientKind(ClientKind),
-    /// The connections with these IDs.
+/// A condition on a connection. Most refer to a field of its line in `CLIENT LIST`.
+#[derive(Debug)]
+enum Condition<'a> {
     Ids(Vec<i64>),
+    Kind(ClientKind),
+    Equals(&'static str, &'a [u8]),
+    AtLeast(&'static str, i64),
+    HasFlags(&'a [u8]),
+    Ip(&'a [u8]),
 }
 
-impl ListFilter {
-    /// Parses the arguments of `CLIENT LIST`.
-    pub fn parse(args: Args<'_>) -> Result<ListFilter, CommandError> {
-        match (args.len(), args.arg(2)) {
-            (2, _) => Ok(ListFilter::All),
-            (4, option) if is_keyword(option, "TYPE") => {
-                Ok(ListFilter::ClientKind(ClientKind::parse(args.arg(3))?))
-            }
-            (4.., option) if is_keyword(option, "ID") => {
-                let ids = args
-                    .from(3)
-                    .iter()
-                    .map(|id| parse_i64(id).ok_or(CommandError::text("ERR Invalid client ID")));
-                Ok(ListFilter::Ids(ids.collect::<Result<_, _>>()?))
-            }
-            _ => Err(CommandError::SYNTAX),
-        }
-    }
-
-    /// Whether `entry` matches the filter.
-    pub fn includes(&self, entry: &ClientEntry) -> bool {
-        match self {
-            ListFilter::All => true,
-            ListFilter::ClientKind(kind) => *kind == ClientKind::of(entry),
-            ListFilter::Ids(ids) => i64::try_from(entry.id).is_ok_and(|id| ids.contains(&id)),
-        }
-    }
-}
-
-/// The connections that `CLIENT KILL` closes: those that meet all of the given conditions.
-#[derive(Debug, PartialEq, Eq, Default)]
-pub struct KillFilter {
-    /// Whether the request has the old form, `CLIENT KILL ip:port`, which replies `OK` instead of a count.
+/// The connections that `CLIENT LIST` or `CLIENT KILL` selects.
+#[derive(Debug, Default)]
+pub struct Filter<'a> {
+    /// Whether the request is `CLIENT KILL address`.
     pub is_old_form: bool,
-    id: Option<i64>,
-    kind: Option<ClientKind>,
-    pub user: Option<Vec<u8>>,
-    address: Option<Vec<u8>>,
-    local_address: Option<Vec<u8>>,
-    /// `SKIPME`: whether the connection that sent the command is exempt from being closed.
+    /// The user that the filter names.
+    pub user: Option<&'a [u8]>,
+    /// Each condition, and whether it is negated with `NOT-`, as in Valkey.
+    conditions: Vec<(Condition<'a>, bool)>,
     skip_me: bool,
 }
 
-impl KillFilter {
-    /// Parses the arguments of `CLIENT KILL`.
-    pub fn parse(args: Args<'_>) -> Result<KillFilter, CommandError> {
-        let mut filter = KillFilter { skip_me: true, ..KillFilter::default() };
-        if args.len() == 3 {
-            let address = Some(args.arg(2).to_vec());
-            return Ok(KillFilter { is_old_form: true, skip_me: false, address, ..filter });
+impl<'a> Filter<'a> {
+    /// Parses a whole request.
+    pub fn parse(args: Args<'a>) -> Result<Filter<'a>, CommandError> {
+        let is_kill = is_keyword(args.arg(1), "KILL");
+        if is_kill && args.len() == 3 {
+            return Ok(Filter {
+                is_old_form: true,
+                conditions: vec![(Condition::Equals("addr", args.arg(2)), false)],
+                ..Filter::default()
+            });
         }
-        let mut options = args.from(2).into_iter();
-        while let Some(option) = options.next() {
-            filter.add_condition(option, options.next().ok_or(CommandError::SYNTAX)?)?;
+        let (mut filter, mut options) =
+            (Filter { skip_me: is_kill, ..Filter::default() }, args.from(2).into_iter().peekable());
+        while let Some(option) = options.next().map(<[u8]>::to_ascii_lowercase) {
+            let (name, value) = (
+                option.strip_prefix(b"not-").unwrap_or(&option),
+                options.next().ok_or(CommandError::SYNTAX)?,
+            );
+            let positive =
+                |error| parse_i64(value).filter(|number| *number > 0).ok_or(CommandError::text(error));
+            let condition = match name {
+                b"skipme" => {
+                    filter.skip_me = parse_switch(value, "yes", "no")?;
+                    continue;
+                }
+                b"id" => {
+                    let first = if is_kill {
+                        positive("ERR client-id should be greater than 0")
+                    } else {
+                        parse_i64(value).ok_or(CommandError::text("ERR Invalid client ID"))
+                    };
+                    Condition::Ids(
+                        std::iter::successors(Some(first?), |_| {
+                            options.next_if(|id| parse_i64(id).is_some()).and_then(parse_i64)
+                        })
+                        .collect(),
+                    )
+                }
+                b"type" => Condition::Kind(ClientKind::parse(value)?),
+                b"maxage" => Condition::AtLeast("age", positive("ERR maxage should be greater than 0")?),
+                b"idle" => Condition::AtLeast("idle", positive("ERR idle should be greater than 0")?),
+                b"flags" => Condition::HasFlags(value),
+                b"ip" => Condition::Ip(value),
+                b"user" => Condition::Equals("user", filter.user.insert(value)),
+                _ => Condition::Equals(
+                    ["addr", "laddr", "name", "db", "lib-name", "lib-ver"]
+                        .into_iter()
+                        .find(|field| is_keyword(name, field))
+                        .ok_or(CommandError::SYNTAX)?,
+                    value,
+                ),
+            };
+            filter.conditions.push((condition, name != option));
         }
         Ok(filter)
     }
 
-    /// Adds the condition given by `option` and its `value` to the filter.
-    fn add_condition(&mut self, option: &[u8], value: &[u8]) -> Result<(), CommandError> {
-        match () {
-            () if is_keyword(option, "ID") => {
-                let id = parse_i64(value).filter(|id| *id > 0);
-                self.id = Some(id.ok_or(CommandError::text("ERR client-id should be greater than 0"))?);
+    /// Whether the filter selects `entry`. `own_id` is the ID of the connection that has sent the request.
+    pub fn includes(&self, entry: &ClientEntry, own_id: u64, now: MonoMicros) -> bool {
+        let line =
+            std::cell::LazyCell::new(|| client_info::render(entry, &entry.settings.lock().clone(), "", now));
+        let field = |name: &str| {
+            line.split(|byte| *byte == b' ')
+                .find_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+        };
+        let holds = |condition: &Condition<'_>| match *condition {
+            Condition::Ids(ref ids) => ids.contains(&entry.id.cast_signed()),
+            Condition::Kind(kind) => kind == ClientKind::of(entry),
+            Condition::Equals(name, value) => field(name) == Some(value),
+            Condition::AtLeast(name, min) => field(name).and_then(parse_i64) >= Some(min),
+            Condition::HasFlags(letters) => {
+                field("flags").is_some_and(|flags| letters.iter().all(|letter| flags.contains(letter)))
             }
-            () if is_keyword(option, "TYPE") => self.kind = Some(ClientKind::parse(value)?),
-            () if is_keyword(option, "ADDR") => self.address = Some(value.to_vec()),
-            () if is_keyword(option, "LADDR") => self.local_address = Some(value.to_vec()),
-            () if is_keyword(option, "USER") => self.user = Some(value.to_vec()),
-            () if is_keyword(option, "SKIPME") => self.skip_me = parse_switch(value, "yes", "no")?,
-            () => return Err(CommandError::SYNTAX),
-        }
-        Ok(())
-    }
-
-    /// Whether `entry` matches the filter. `own_id` is the ID of the connection that sent the command.
-    pub fn includes(&self, entry: &ClientEntry, own_id: u64) -> bool {
-        let matches_address = |wanted_address: &Option<Vec<u8>>, address: std::net::SocketAddr| {
-            wanted_address
-                .as_ref()
-                .is_none_or(|wanted_address| address.to_string().as_bytes() == wanted_address.as_slice())
+            Condition::Ip(ip) => parse_text(ip) == Some(entry.address.ip()),
         };
         !(self.skip_me && entry.id == own_id)
-            && self.id.is_none_or(|id| u64::try_from(id) == Ok(entry.id))
-            && self.kind.is_none_or(|kind| kind == ClientKind::of(entry))
-            && self.user.as_ref().is_none_or(|user| *user == entry.settings.lock().user.name)
-            && matches_address(&self.address, entry.address)
-            && matches_address(&self.local_address, entry.local_address)
+            && self.conditions.iter().all(|(condition, is_negated)| holds(condition) != *is_negated)
     }
 }
 
@@ -145,10 +149,7 @@ mod tests {
 
     fn parse_error(line: &str) -> String {
         let args: OwnedArgs = line.split_whitespace().collect();
-        let error = match line.contains("LIST") {
-            true => ListFilter::parse(args.args()).unwrap_err(),
-            false => KillFilter::parse(args.args()).unwrap_err(),
-        };
+        let error = Filter::parse(args.args()).unwrap_err();
         match error {
             CommandError::Text(text) => text.into_owned(),
             other => panic!("not a text reply: {other:?}"),
@@ -180,13 +181,5 @@ mod tests {
             (ClientKind::parse(b"slave"), ClientKind::parse(b"REPLICA")),
             (Ok(ClientKind::Replica), Ok(ClientKind::Replica))
         );
-    }
-
-    #[test]
-    fn all_forms_of_client_list_are_parsed() {
-        let parse = |line: &str| ListFilter::parse(line.split_whitespace().collect::<OwnedArgs>().args());
-        assert_eq!(parse("CLIENT LIST"), Ok(ListFilter::All));
-        assert_eq!(parse("CLIENT LIST type pubsub"), Ok(ListFilter::ClientKind(ClientKind::Pubsub)));
-        assert_eq!(parse("CLIENT LIST id 1 2 3"), Ok(ListFilter::Ids(vec![1, 2, 3])));
     }
 }

@@ -5,7 +5,8 @@ pub mod tracking;
 
 use std::sync::atomic::Ordering;
 
-use filter::KillFilter;
+use filter::Filter;
+use gyre_cluster::time::MonoMicros;
 use gyre_commands::args::{is_keyword, number, printable};
 use gyre_commands::error::text_error;
 use gyre_commands::{CommandError, CommandResult, table};
@@ -84,9 +85,15 @@ pub fn info(cx: &SyncCommandContext<'_>) -> Reply {
 
 /// `CLIENT LIST [TYPE type] [ID id …]`.
 pub fn list(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
-    let list_filter = filter::ListFilter::parse(args)?;
+    let list_filter = Filter::parse(args)?;
     let mut text = Vec::new();
-    for entry in cx.shared.clients.all().iter().filter(|entry| list_filter.includes(entry)) {
+    for entry in cx
+        .shared
+        .clients
+        .all()
+        .iter()
+        .filter(|entry| !entry.is_killed() && list_filter.includes(entry, cx.settings.id, cx.now.mono))
+    {
         if entry.id == cx.settings.id {
             client_info::write(&mut text, entry, cx.settings, "client|list", cx.now.mono);
         } else {
@@ -104,14 +111,15 @@ pub fn list(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
 pub fn kill(
     settings: &mut SessionSettings,
     (clients, users): (&ClientRegistry, &Users),
+    now: MonoMicros,
     args: Args<'_>,
 ) -> CommandResult {
-    let (filter, own_id) = (KillFilter::parse(args)?, settings.id);
+    let (filter, own_id) = (Filter::parse(args)?, settings.id);
     if let Some(name) = filter.user.as_ref().filter(|name| users.get(name).is_none()) {
         return Err(text_error(format!("ERR No such user '{}'", printable(name))));
     }
     let mut killed_count = 0;
-    for entry in clients.all().iter().filter(|entry| filter.includes(entry, own_id)) {
+    for entry in clients.all().iter().filter(|entry| filter.includes(entry, own_id, now)) {
         close_connection(settings, entry);
         killed_count += 1;
     }
@@ -156,6 +164,22 @@ pub fn no_evict(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult
 /// `CLIENT NO-TOUCH ON|OFF`.
 pub fn no_touch(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     settings.no_touch = parse_switch(args.arg(2), "on", "off")?;
+    Ok(Reply::Ok)
+}
+
+/// `CLIENT PAUSE milliseconds [WRITE | ALL]`.
+pub fn pause(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
+    if args.len() > 4 {
+        return Err(CommandError::SYNTAX);
+    }
+    let includes_reads = parse_switch(args.get(3).unwrap_or(b"all"), "all", "write")
+        .map_err(|_| CommandError::text("ERR CLIENT PAUSE mode must be WRITE or ALL"))?;
+    let ms =
+        parse_i64(args.arg(2)).ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
+    let ms = u64::try_from(ms).map_err(|_| CommandError::text("ERR timeout is negative"))?;
+    cx.shared
+        .client_pause
+        .extend(MonoMicros(ms.saturating_mul(1_000).saturating_add(cx.now.mono.0)), includes_reads);
     Ok(Reply::Ok)
 }
 
@@ -219,11 +243,21 @@ mod tests {
         let clients = registry_with(3);
         let mut client_settings = SessionSettings { id: 2, ..settings() };
         assert_eq!(
-            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL 10.0.0.1:1").args()),
+            kill(
+                &mut client_settings,
+                (&clients, &Users::default()),
+                MonoMicros(0),
+                args("CLIENT KILL 10.0.0.1:1").args()
+            ),
             Ok(Reply::Ok)
         );
         assert_eq!(
-            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL 10.0.0.1:2").args()),
+            kill(
+                &mut client_settings,
+                (&clients, &Users::default()),
+                MonoMicros(0),
+                args("CLIENT KILL 10.0.0.1:2").args()
+            ),
             Ok(Reply::Ok)
         );
         assert_eq!(killed_ids(&clients), [1]);
@@ -232,6 +266,7 @@ mod tests {
             error_text(kill(
                 &mut client_settings,
                 (&clients, &Users::default()),
+                MonoMicros(0),
                 args("CLIENT KILL 10.0.0.1:9").args()
             )),
             "ERR No such client"
@@ -243,19 +278,29 @@ mod tests {
         let clients = registry_with(3);
         let mut client_settings = SessionSettings { id: 2, ..settings() };
         assert_eq!(
-            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL TYPE normal").args()),
+            kill(
+                &mut client_settings,
+                (&clients, &Users::default()),
+                MonoMicros(0),
+                args("CLIENT KILL TYPE normal").args()
+            ),
             Ok(Reply::Integer(2))
         );
         assert_eq!(killed_ids(&clients), [1, 3]);
         assert!(!client_settings.close_after_reply);
         let line = "CLIENT KILL LADDR 10.0.0.2:6379 ID 2 SKIPME no";
         assert_eq!(
-            kill(&mut client_settings, (&clients, &Users::default()), args(line).args()),
+            kill(&mut client_settings, (&clients, &Users::default()), MonoMicros(0), args(line).args()),
             Ok(Reply::Integer(1))
         );
         assert!(client_settings.close_after_reply);
         assert_eq!(
-            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL ID 99").args()),
+            kill(
+                &mut client_settings,
+                (&clients, &Users::default()),
+                MonoMicros(0),
+                args("CLIENT KILL ID 99").args()
+            ),
             Ok(Reply::Integer(0))
         );
     }

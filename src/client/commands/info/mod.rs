@@ -57,7 +57,12 @@ pub fn render(cx: &SyncCommandContext<'_>, sections: &[Section], counts: &[KeyCo
             Section::Stats => stats(&mut text, cx),
             Section::Replication => replication(&mut text, &cx.node.run_id),
             Section::Cpu => cpu(&mut text, &ProcessStats::read()),
-            Section::Modules => text.section("Modules"),
+            Section::Modules => {
+                text.section("Modules");
+                for (name, version) in crate::client::MODULES {
+                    text.field("module", format_args!("name={name},ver={version},api=1"));
+                }
+            }
             Section::Commandstats => command_stats(&mut text, &cx.shared.metrics.commands()),
             Section::Errorstats => error_stats(&mut text, &cx.shared.metrics.errors()),
             Section::Latencystats => latency_stats(&mut text, &cx.shared.metrics.commands()),
@@ -199,7 +204,9 @@ fn persistence(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
     let last_backup_seconds = cx.shared.backups.last_taken_at_seconds();
     text.field("rdb_bgsave_in_progress", u8::from(cx.shared.backups.is_in_progress()));
     text.field("rdb_last_save_time", last_backup_seconds);
-    if last_backup_seconds > 0 {
+    if cx.shared.backups.save.has_failed.load(Ordering::Relaxed) {
+        text.field("rdb_last_bgsave_status", "err");
+    } else if last_backup_seconds > 0 {
         text.field("rdb_last_bgsave_status", "ok");
     }
     text.field("rdb_last_bgsave_time_sec", -1);
@@ -317,6 +324,25 @@ fn keyspace(text: &mut InfoText, databases: usize, counts: &[KeyCount]) {
         let avg_ttl = ttl_sum_ms / expiring.max(&1);
         text.field(format_args!("db{db}"), format_args!("keys={keys},expires={expiring},avg_ttl={avg_ttl}"));
     }
+}
+
+/// `MEMORY STATS`: those of Redis's fields that have a meaning in Gyre, and the sizes of the caches.
+pub async fn memory_stats(cx: &CommandContext) -> CommandResult {
+    let (process, store) = (ProcessStats::read(), cx.node().store.stats());
+    let sizes = [
+        ("peak.allocated", process.resident_peak_bytes),
+        ("total.allocated", process.resident_bytes),
+        ("dataset.bytes", store.cache_bytes),
+        ("memtables.bytes", store.engine.memtable_bytes),
+        ("block-cache.bytes", store.engine.block_cache_bytes),
+    ];
+    let percentage = |part: u64, whole: u64| Reply::Double(100.0 * part as f64 / whole.max(1) as f64);
+    let key_count = cx.count_keys_in_db(&gyre_storage::SlotSet::all()).await?;
+    Ok(Reply::map(sizes.map(|(name, bytes)| (name, gyre_commands::args::number(bytes))).into_iter().chain([
+        ("keys.count", key_count),
+        ("dataset.percentage", percentage(store.cache_bytes, process.resident_bytes)),
+        ("peak.percentage", percentage(process.resident_bytes, process.resident_peak_bytes)),
+    ])))
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub enum Section {
     Replication,
     /// CPU time.
     Cpu,
-    /// Always empty, because Gyre has no modules.
+    /// The Redis modules whose commands are built in.
     Modules,
     /// The number of calls and the time spent, for each command.
     Commandstats,

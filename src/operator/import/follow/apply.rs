@@ -134,7 +134,7 @@ impl Applier {
             match item.map_err(to_error)? {
                 FileItem::Library(source) => load_library(&self.target, &source, &mut self.summary)?,
                 FileItem::Entry(entry) if self.shard.includes_db(entry.db) => {
-                    queue_entry(&mut self.sink, &mut self.summary, &entry, entry.expiry_ms)?
+                    queue_entry(&mut self.sink, &mut self.summary, &entry, entry.expiry_ms)?;
                 }
                 FileItem::Entry(_) => {}
             }
@@ -194,7 +194,7 @@ impl Applier {
                 // The command may be unsupported, or already applied. The copy then makes up for it.
                 let _ = redis::Cmd::new()
                     .arg(Vec::from_iter(args.from(0)))
-                    .exec(&mut sink::connect(&self.target)?);
+                    .exec(&mut retry(|| sink::connect(&self.target))?);
                 copy_libraries(&self.target, &self.shard, &mut self.shard.connect()?, &mut self.summary)?;
             }
             _ => {
@@ -235,18 +235,21 @@ impl Applier {
         self.apply_writes()?;
         let is_cleared = |db: u64| self.shard.includes_db(db) && only_db.is_none_or(|only_db| only_db == db);
         self.ahead.retain(|key, _| !is_cleared(key.0));
-        for (db, _) in
-            database_sizes(&self.target)?.into_iter().filter(|(db, size)| is_cleared(*db) && *size > 0)
+        for (db, _) in retry(|| database_sizes(&self.target))?
+            .into_iter()
+            .filter(|(db, size)| is_cleared(*db) && *size > 0)
         {
             if self.shard.slots == SlotSet::all() {
                 self.sink.queue_command(db, b"FLUSHDB", &redis::cmd("FLUSHDB"))?;
                 continue;
             }
-            for_each_page(&self.target, db, "*", |names| {
-                names
-                    .iter()
-                    .filter(|name| self.shard.slots.contains(slot_of(name)))
-                    .try_for_each(|name| self.sink.queue_command(db, name, redis::cmd("DEL").arg(name)))
+            retry(|| {
+                for_each_page(&self.target, db, "*", |names| {
+                    names
+                        .iter()
+                        .filter(|name| self.shard.slots.contains(slot_of(name)))
+                        .try_for_each(|name| self.sink.queue_command(db, name, redis::cmd("DEL").arg(name)))
+                })
             })?;
         }
         self.sink.drain()?.check_no_failures()
@@ -297,7 +300,7 @@ impl Applier {
         let (seconds, _): (u64, u64) = redis::cmd("TIME").query(&mut cluster).ok()?;
         self.cluster = Some(cluster);
         self.summary.commands_replayed += replies.len() as u64;
-        let successes = replies.iter().map(|reply| !matches!(reply, Value::ServerError(_)));
+        let successes = replies.iter().zip(&replayed).map(|(reply, write)| has_succeeded(&write.args, reply));
         Some(dirty_keys(writes, successes, &expiries, (seconds + 1) * 1_000 + EXPIRY_MARGIN_MS))
     }
 
@@ -390,8 +393,31 @@ fn fetch(
         .collect()
 }
 
+/// Repeats an idempotent `request` until it succeeds, for up to [`OUTAGE_DURATION_MAX`].
+fn retry<T, E>(mut request: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    let started_at = Instant::now();
+    loop {
+        match request() {
+            Err(_) if started_at.elapsed() < OUTAGE_DURATION_MAX => thread::sleep(RETRY_INTERVAL),
+            result => return result,
+        }
+    }
+}
+
 /// The length of the command `args` in RESP.
 fn encoded_len(args: &OwnedArgs) -> u64 {
     let header_len = |number: usize| u64::from(number.max(1).ilog10()) + 4;
     header_len(args.len()) + args.from(0).map(|arg| header_len(arg.len()) + arg.len() as u64 + 2).sum::<u64>()
+}
+
+/// Whether a replayed command has had its effect. One on a field's expiry has not if the field has already expired here.
+fn has_succeeded(args: &OwnedArgs, reply: &Value) -> bool {
+    let is_field_expiry = ["hpexpireat", "hpersist", "hsetex"]
+        .iter()
+        .any(|name| gyre_commands::args::is_keyword(args.get(0), name));
+    match reply {
+        Value::ServerError(_) => false,
+        Value::Array(results) if is_field_expiry => results.iter().all(|result| *result == Value::Int(1)),
+        _ => !is_field_expiry || *reply == Value::Int(1),
+    }
 }

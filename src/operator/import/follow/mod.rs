@@ -262,7 +262,7 @@ impl<'a> Migration<'a> {
             self.poll()?;
             // The offset of a source that has restarted is lower than before.
             self.followers.iter().zip(&mut offsets).for_each(|(follower, offset)| {
-                *offset = offset.iter().copied().chain(follower.source_offset).min()
+                *offset = offset.iter().copied().chain(follower.source_offset).min();
             });
         }
         Ok(self.write_count())

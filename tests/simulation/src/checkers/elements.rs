@@ -244,10 +244,15 @@ impl ElementChecker {
 
     /// The live members of `record`. Fails if a member was never added, or occurs twice.
     fn members(&self, record: &Record) -> Result<BTreeSet<u64>, String> {
-        let (mut members, kinds) = (BTreeSet::new(), [ElementKind::Set, ElementKind::List]);
+        let (mut members, kinds) =
+            (BTreeSet::new(), [ElementKind::Set, ElementKind::List, ElementKind::Hash]);
         let elements = record.elements().into_iter();
         for element in elements.flat_map(|elements| kinds.into_iter().flat_map(|kind| elements.iter(kind, 0)))
         {
+            // This short-lived field is no member.
+            if element.id.kind == ElementKind::Hash && element.name().is_empty() {
+                continue;
+            }
             let member = last_marker_tag(element.name()).or_else(|| last_marker_tag(element.value()));
             let Some(member) = member.filter(|member| self.addition_requested.contains(member)) else {
                 return Err(format!("found a member that was never added: {element:?}"));

@@ -1,6 +1,8 @@
 //! Hash commands, such as `HSET` and `HGET`. Each field is a separately versioned element. A handler works on
 //! a `KeyView`, which holds the key's elements and buffers changes to them.
 
+pub(crate) mod expiry;
+
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
 
@@ -10,8 +12,9 @@ use crate::error::{CommandError, CommandResult};
 use crate::extended::Extended;
 use crate::key_view::KeyView;
 use crate::limits::check_repetitions;
+use crate::order;
 use crate::random::sample_reply;
-use crate::range_reply::RangeFormat;
+use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -63,15 +66,15 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Hash.command("hkeys", 2, Handler::Collection(hkeys))
         .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output_order"])
         .arguments("key").since("2.0.0").complexity("O(N) for N fields")
-        .summary("List a hash's field names, in unspecified order"),
+        .summary("List a hash's field names; a small hash is in insertion order"),
     Group::Hash.command("hvals", 2, Handler::Collection(hvals))
         .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output_order"])
         .arguments("key").since("2.0.0").complexity("O(N) for N fields")
-        .summary("List the values of a hash's fields, in unspecified order"),
+        .summary("List the values of a hash's fields; a small hash is in insertion order"),
     Group::Hash.command("hgetall", 2, Handler::Collection(hgetall))
         .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output_order"])
         .arguments("key").since("2.0.0").complexity("O(N) for N fields")
-        .summary("Read an entire hash as name-value pairs, in unspecified order"),
+        .summary("Read an entire hash as name-value pairs; a small hash is in insertion order"),
     Group::Hash.command("hincrby", 4, Handler::Collection(hincrby))
         .flags("write denyoom fast").key_specs(&[key("RW access update")])
         .named_elements(KIND, NameArgs::One(0)).events('h', |log| log.touched("hincrby"))
@@ -110,14 +113,14 @@ fn put_all(key: &mut KeyView, args: &[&[u8]], arity_error: &'static str) -> Resu
         return Err(CommandError::text(arity_error));
     }
     key.check_kind(KIND)?;
-    Ok(pairs.iter().filter(|[field, value]| key.put(KIND, field, value)).count())
+    Ok(pairs.iter().filter(|[field, value]| key.set_field(field, value, |_| None)).count())
 }
 
 /// `HSETNX key field value`: returns whether the field was added. An existing field is left unchanged.
 fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
     let &[field, value] = args else { return Err(CommandError::SYNTAX) };
-    Ok(Reply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
+    Ok(Reply::flag(key.field(field).is_none() && key.set_field(field, value, |_| None)))
 }
 
 /// `HGET key field`.
@@ -129,57 +132,75 @@ pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `HMGET key field …`.
 fn hmget(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
+    values(key, args).map(Reply::Array)
+}
+
+/// The value of each field in `args`, or nil.
+fn values(key: &KeyView, args: &[&[u8]]) -> Result<Vec<Reply>, CommandError> {
+    let fields: Vec<Option<&Element>> = args.iter().map(|field| key.field(field)).collect();
     // Naming a large field many times could otherwise produce a reply far larger than the hash.
     check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
-    Ok(Reply::Array(fields.into_iter().map(|field| field.map_or(Reply::Null, value_reply)).collect()))
+    Ok(fields.into_iter().map(|field| field.map_or(Reply::Null, value_reply)).collect())
 }
 
 fn field_value_reply(key: &KeyView, field: &[u8]) -> Reply {
-    key.get(KIND, field).map_or(Reply::Null, value_reply)
+    key.field(field).map_or(Reply::Null, value_reply)
 }
 
 /// `HDEL key field …`: returns the number of fields removed.
 fn hdel(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(Reply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
+    Ok(Reply::count(args.iter().filter(|field| key.remove_field(field)).count()))
 }
 
 /// `HEXISTS key field`.
 fn hexists(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(Reply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
+    Ok(Reply::flag(args.first().is_some_and(|field| key.field(field).is_some())))
 }
 
 /// `HLEN key`: returns the number of fields.
 fn hlen(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    Ok(Reply::count(key.len(KIND)))
+    // As in Redis, the length of a large hash includes expired fields until they are deleted.
+    let is_counted = key.has_expiring_fields() && order::is_small(key.elements(), KIND);
+    Ok(Reply::count(if is_counted {
+        key.iter(KIND, 0).filter(|field| !field.is_expired(key.now())).count()
+    } else {
+        key.len(KIND)
+    }))
 }
 
 /// `HSTRLEN key field`: returns the length of the value in bytes.
 fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    let field = args.first().and_then(|field| key.get(KIND, field));
+    let field = args.first().and_then(|field| key.field(field));
     Ok(Reply::count(field.map_or(0, |field| field.value().len())))
 }
 
 /// `HKEYS key`.
 fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
-    key.check_kind(KIND)?;
-    key.reply_with(key.scan_all(KIND), RangeFormat::Array(name_reply))
+    list(key, RangeFormat::Array(name_reply))
 }
 
 /// `HVALS key`.
 fn hvals(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
-    key.check_kind(KIND)?;
-    key.reply_with(key.scan_all(KIND), RangeFormat::Array(value_reply))
+    list(key, RangeFormat::Array(value_reply))
 }
 
 /// `HGETALL key`.
 fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
+    list(key, RangeFormat::Map(value_reply))
+}
+
+fn list(key: &mut KeyView, format: RangeFormat) -> CommandResult {
     key.check_kind(KIND)?;
-    key.reply_with(key.scan_all(KIND), RangeFormat::Map(value_reply))
+    key.compute_reply(|key| {
+        Ok(QueryReply::of(
+            RangeReply::new(key.scan_visible(KIND), format),
+            key.defers_long_reply && key.is_paged(),
+        ))
+    })
 }
 
 fn name_reply(field: &Element) -> Reply {
@@ -195,11 +216,11 @@ fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let &[field, increment] = args else { return Err(CommandError::SYNTAX) };
     let increment = parse_i64(increment)?;
     key.check_kind(KIND)?;
-    let current_value = key.get(KIND, field).map_or(Ok(0), |field| parse_i64(field.value()));
+    let current_value = key.field(field).map_or(Ok(0), |field| parse_i64(field.value()));
     let current_value = current_value.map_err(|_| CommandError::text("ERR hash value is not an integer"))?;
     let sum = current_value.checked_add(increment);
     let sum = sum.ok_or(CommandError::text("ERR increment or decrement would overflow"))?;
-    key.put(KIND, field, sum.to_string().as_bytes());
+    key.set_field(field, sum.to_string().as_bytes(), |expiry| expiry);
     Ok(Reply::Integer(sum))
 }
 
@@ -211,14 +232,13 @@ fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let increment =
         increment.checked_add(Extended::ZERO).ok_or(CommandError::text("ERR value is NaN or Infinity"))?;
     key.check_kind(KIND)?;
-    let current_value =
-        key.get(KIND, field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
+    let current_value = key.field(field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
     let current_value = current_value.ok_or(CommandError::text("ERR hash value is not a float"))?;
     let sum = current_value
         .checked_add(increment)
         .ok_or(CommandError::text("ERR increment would produce NaN or Infinity"))?;
     let sum = sum.to_text().into_bytes();
-    key.put(KIND, field, &sum);
+    key.set_field(field, &sum, |expiry| expiry);
     Ok(Reply::Bulk(sum))
 }
 

@@ -1,0 +1,81 @@
+//! Access to the fields of a hash, which have [attributes](FieldAttributes). An expired field is hidden from reads
+//! until the key's primary deletes it.
+
+use gyre_storage::{Element, ElementId, ElementKind, ElementScan, FieldAttributes, UnixMillis};
+
+use super::{KeyView, UNCOMMITTED};
+use crate::order::{self, ORDERED_LEN_MAX};
+
+const KIND: ElementKind = ElementKind::Hash;
+
+impl KeyView {
+    /// The field `name`, unless it has expired.
+    pub(crate) fn field(&self, name: &[u8]) -> Option<&Element> {
+        self.get(KIND, name).filter(|field| !field.is_expired(self.now()))
+    }
+
+    /// Sets a field, which keeps its place in the insertion order. `expiry` maps the old expiry to the new one; a time
+    /// in the past deletes the field. Returns whether the field is new.
+    pub(crate) fn set_field(
+        &mut self,
+        name: &[u8],
+        value: &[u8],
+        expiry: impl FnOnce(Option<UnixMillis>) -> Option<UnixMillis>,
+    ) -> bool {
+        let (id, len) = (ElementId::from_name(KIND, name), self.len(KIND));
+        let stored = self.elements.get(id);
+        let old = stored.filter(|field| !field.is_expired(self.now()));
+        let (was_stored, is_new) = (stored.is_some(), old.is_none());
+        let mut attributes = old.map(Element::attributes).unwrap_or_default();
+        match old {
+            _ if len > ORDERED_LEN_MAX => {
+                attributes = FieldAttributes { expiry: attributes.expiry, ..FieldAttributes::default() }
+            }
+            Some(old) if old.version == UNCOMMITTED => {}
+            Some(old) => attributes.created_at = attributes.created_at.or(Some(old.version.hlc)),
+            None => {
+                (attributes.position, self.added_field_count) =
+                    (self.added_field_count, self.added_field_count.wrapping_add(1));
+            }
+        }
+        attributes.expiry = expiry(attributes.expiry);
+        if attributes.expiry.is_some_and(|at| at <= self.now()) {
+            self.remove_by_id(id);
+        } else {
+            self.elements.put(
+                id,
+                Some(Element::with_attributes(id, UNCOMMITTED, name, value, attributes)),
+                was_stored,
+            );
+        }
+        is_new
+    }
+
+    /// Removes the field `name`, unless it has expired. Returns whether it has done so.
+    pub(crate) fn remove_field(&mut self, name: &[u8]) -> bool {
+        self.field(name).map(|field| field.id).is_some_and(|id| self.remove_by_id(id))
+    }
+
+    /// Sets the element `id` to the encoded `content`, unless that is malformed.
+    pub(crate) fn put_content(&mut self, id: ElementId, content: &[u8]) {
+        if let Some(element) = Element::from_row(id, UNCOMMITTED, content) {
+            self.added_field_count = self.added_field_count.max(element.attributes().position + 1);
+            self.elements.put(id, Some(element), self.elements.get(id).is_some());
+        }
+    }
+
+    /// Whether a scan may encounter expired fields.
+    pub(crate) fn has_expiring_fields(&self) -> bool {
+        self.elements.original().has_expiring_fields()
+    }
+
+    /// The elements of a hash or a set as clients see them: without expired fields, and in Redis's [order].
+    pub(crate) fn scan_visible(&self, kind: ElementKind) -> ElementScan {
+        let all = order::scan(self.elements(), kind);
+        if self.has_expiring_fields() {
+            ElementScan::spool(&self.spill_space(), all.filter(|field| !field.is_expired(self.now())))
+        } else {
+            all
+        }
+    }
+}

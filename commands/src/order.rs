@@ -1,0 +1,49 @@
+//! The order in which small collections are listed. Redis promises none, but applications rely on the order of its
+//! compact encodings: hashes as they were written, and sets of integers in ascending order.
+
+use gyre_storage::{Element, ElementKind, ElementScan, Elements, FieldAttributes, parse_integer};
+
+/// The limits of a small collection. Both cover everything that Redis encodes compactly by default.
+pub(crate) const ORDERED_LEN_MAX: usize = 512;
+const ORDERED_BYTES_MAX: usize = 256 << 10;
+
+pub(crate) fn is_small(elements: &Elements, kind: ElementKind) -> bool {
+    elements.len(kind) <= ORDERED_LEN_MAX && elements.live_bytes() <= ORDERED_BYTES_MAX
+}
+
+/// The elements of `kind`, in Redis's order if they are few.
+pub(crate) fn scan(elements: &Elements, kind: ElementKind) -> ElementScan {
+    let mut sorted = match kind {
+        ElementKind::SortedSet => return elements.scan_by_score(0..usize::MAX),
+        ElementKind::Hash | ElementKind::Set if is_small(elements, kind) => {
+            Vec::from_iter(elements.iter(kind, 0))
+        }
+        _ => return elements.scan(kind, 0..usize::MAX),
+    };
+    if kind == ElementKind::Hash {
+        sorted.sort_by_cached_key(|field| {
+            let attributes = field.attributes();
+            (attributes.created_at.unwrap_or(field.version.hlc), attributes.position)
+        });
+    } else if sorted.iter().all(|member| parse_integer(member.name()).is_some()) {
+        sorted.sort_by_cached_key(|member| parse_integer(member.name()));
+    } else {
+        // A member is never rewritten, so its version tells which write has added it.
+        sorted.sort_by_cached_key(|member| (member.version.hlc, member.name()));
+    }
+    Vec::from_iter(sorted.into_iter().cloned()).into()
+}
+
+/// The elements for a copy of a collection, in the order of their IDs. A small hash is renumbered, because all fields
+/// of the copy get the same version.
+pub(crate) fn scan_for_copy(elements: &Elements, kind: ElementKind) -> ElementScan {
+    if kind != ElementKind::Hash || !is_small(elements, kind) {
+        return elements.scan_collection(kind);
+    }
+    let mut fields = Vec::from_iter(scan(elements, kind).zip(0..).map(|(field, position)| {
+        let attributes = FieldAttributes { created_at: None, position, ..field.attributes() };
+        Element::with_attributes(field.id, field.version, field.name(), field.value(), attributes)
+    }));
+    fields.sort_unstable_by_key(|field| field.id);
+    fields.into()
+}

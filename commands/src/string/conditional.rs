@@ -1,0 +1,100 @@
+//! Compare-and-set and compare-and-delete on strings: `SET … IFEQ` and its variants, `DELEX`, `DELIFEQ` and `DIGEST`.
+
+use gyre_protocol::{Args, Reply};
+use gyre_storage::{Record, UnixMillis};
+
+use crate::error::CommandError;
+use crate::operation::{Rmw, SetCondition};
+use crate::options::{Comparison, parse_set};
+use crate::spec::key_spec::key;
+use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyFlags, KeyOp, KeyResult, StringUpdate, Traits};
+use crate::value::string_of;
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::String.command("delex", -2, Handler::Key(delex))
+        .flags("write fast").key_specs(&[key("RW delete variable_flags")]).events('g', |log| log.replaced("del"))
+        .with(Traits::KEY_MISS_ON_WRITE)
+        .variable_key_flags(|args| KeyFlags::DELETE | if args.len() > 2 { KeyFlags::RW } else { KeyFlags::RM })
+        .arguments("key [condition:<IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest>]").since("8.4.0")
+        .summary("Delete a key, optionally depending on its value or its digest"),
+    Group::String.command("delifeq", 3, Handler::Key(delifeq))
+        .flags("write fast").key_specs(&[key("RM delete")]).events('g', |log| log.replaced("del"))
+        .arguments("key value").since("9.0.0")
+        .summary("Delete a string if it has the given value, as when releasing a lock"),
+    Group::String.command("digest", 2, Handler::Key(|_, _| Ok(KeyOp::read(|record, _, now| {
+        Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::text(digest(&value))))
+    }))))
+        .flags("readonly fast").key_specs(&[key("RO access")]).arguments("key").since("8.4.0")
+        .complexity("O(B) for a string of B bytes")
+        .summary("Compute the XXH3 hash of a string, for the options IFDEQ and IFDNE"),
+];
+
+fn digest(value: &[u8]) -> String {
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(value))
+}
+
+fn holds(comparison: Comparison, operand: &[u8], value: Option<&[u8]>) -> Result<bool, CommandError> {
+    let is_equal = match value.filter(|_| comparison.is_by_digest) {
+        Some(_) if operand.len() != 16 => {
+            return Err(CommandError::text("ERR must be exactly 16 hexadecimal characters"));
+        }
+        Some(value) => operand.eq_ignore_ascii_case(digest(value).as_bytes()),
+        None => value == Some(operand),
+    };
+    Ok(is_equal == comparison.expects_equal)
+}
+
+/// `SET` with a comparison.
+pub(super) fn set<'a>(
+    record: &Record,
+    args: Args<'a>,
+    now: UnixMillis,
+) -> Result<(StringUpdate<'a>, Reply), CommandError> {
+    let options = parse_set(args.from(3).iter(), now)?;
+    let (comparison, operand) = options.comparison.ok_or(CommandError::SYNTAX)?;
+    let unmet_condition = if record.is_live(now) { SetCondition::Nx } else { SetCondition::Xx };
+    let is_set = options.condition != unmet_condition
+        && holds(comparison, operand, string_of(record, now)?.as_deref())?;
+    let reply = match (options.get, is_set) {
+        (true, _) => crate::value::value_reply(record, now)?,
+        (false, true) => Reply::Ok,
+        (false, false) => Reply::Null,
+    };
+    Ok((
+        if is_set {
+            StringUpdate::Set(args.arg(2).into(), None, options.expiry)
+        } else {
+            StringUpdate::Nothing
+        },
+        reply,
+    ))
+}
+
+fn delex<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
+    const NOT_A_STRING: CommandError =
+        CommandError::text("ERR Key should be of string type if conditions are specified");
+    const BAD_CONDITION: CommandError =
+        CommandError::text("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
+    match args.len() {
+        2 => Ok(KeyOp::rmw(Rmw::Delete)),
+        4 => Ok(KeyOp::Update(|record, args, now| {
+            let Some(value) = string_of(record, now).map_err(|_| NOT_A_STRING)? else {
+                return Ok(delete_if(false));
+            };
+            holds(Comparison::from_option(args.arg(2)).ok_or(BAD_CONDITION)?, args.arg(3), Some(&value))
+                .map(delete_if)
+        })),
+        _ => Err(CommandError::text("ERR wrong number of arguments for 'delex' command")),
+    }
+}
+
+fn delifeq<'a>(_: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
+    Ok(KeyOp::Update(|record, args, now| {
+        Ok(delete_if(string_of(record, now)?.as_deref() == Some(args.arg(2))))
+    }))
+}
+
+fn delete_if<'a>(is_deleted: bool) -> (StringUpdate<'a>, Reply) {
+    (if is_deleted { StringUpdate::Delete } else { StringUpdate::Nothing }, Reply::flag(is_deleted))
+}

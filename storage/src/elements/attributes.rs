@@ -1,0 +1,59 @@
+//! The attributes of a hash field, which precede the name and the value in its content:
+//!
+//! ```text
+//! attributes = 0x80 0x00 | (position << 2 | flags) u16 | [created at u64] | [expiry u64]
+//! ```
+//!
+//! The marker is an overlong varint, so no content without attributes starts with it.
+
+use crate::version::{Hlc, UnixMillis};
+
+const MARKER: [u8; 2] = [0x80, 0];
+const HAS_CREATION_TIME: u16 = 1;
+const HAS_EXPIRY: u16 = 2;
+const POSITION_SHIFT: u32 = 2;
+
+/// A hash field's expiry, and its place in the insertion order. The default takes no space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FieldAttributes {
+    /// The timestamp of the write that added the field; `None` if that is the field's current version.
+    pub created_at: Option<Hlc>,
+    /// Orders the fields that one write has added. Only the lower 14 bits are stored.
+    pub position: u16,
+    pub expiry: Option<UnixMillis>,
+}
+
+impl FieldAttributes {
+    pub(super) const ENCODED_BYTES_MAX: usize = 20;
+
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
+        if self != FieldAttributes::default() {
+            let flags =
+                self.created_at.map_or(0, |_| HAS_CREATION_TIME) | self.expiry.map_or(0, |_| HAS_EXPIRY);
+            out.extend(MARKER);
+            out.extend((self.position << POSITION_SHIFT | flags).to_le_bytes());
+            self.created_at.inspect(|at| out.extend(at.0.to_le_bytes()));
+            self.expiry.inspect(|at| out.extend(at.0.to_le_bytes()));
+        }
+    }
+
+    /// Splits `content` into the attributes and the rest; `None` if it is malformed.
+    #[inline]
+    pub(super) fn split(content: &[u8]) -> Option<(FieldAttributes, &[u8])> {
+        let Some(rest) = content.strip_prefix(&MARKER) else {
+            return Some((FieldAttributes::default(), content));
+        };
+        let (header, mut rest) =
+            rest.split_first_chunk().map(|(header, rest)| (u16::from_le_bytes(*header), rest))?;
+        let mut number = || rest.split_off(..8)?.try_into().ok().map(u64::from_le_bytes);
+        let created_at = if header & HAS_CREATION_TIME == 0 { None } else { Some(Hlc(number()?)) };
+        let expiry = if header & HAS_EXPIRY == 0 { None } else { Some(UnixMillis(number()?)) };
+        Some((FieldAttributes { created_at, position: header >> POSITION_SHIFT, expiry }, rest))
+    }
+
+    /// The expiry time in an element's `content`.
+    #[inline]
+    pub(crate) fn expiry_in(content: &[u8]) -> Option<UnixMillis> {
+        FieldAttributes::split(content)?.0.expiry
+    }
+}
