@@ -33,6 +33,7 @@ XADD {#}stream MAXLEN ~ 20 * f @|XGROUP CREATE {#}stream g 0|XREADGROUP GROUP g 
 XAUTOCLAIM {#}stream g c@ 0 0 COUNT 1|EXPIRE {#}hash 1000@|SET {#}brief @ PX 1@|INCR {#}brief|PERSIST {#}brief
 SADD {#}brief-set @;PEXPIRE {#}brief-set 1@|MULTI;DECRBY {#}from @;INCRBY {#}to @;EXEC|RENAME {#}active {#}done
 EVAL redis.call('RPUSH',KEYS[1],redis.call('TIME')[2]) 1 {#}times|DEL {#}log
+HSETEX {#}fields PX 1@ FIELDS 1 f@ 1|HPERSIST {#}fields FIELDS 1 f@|HSET {#}fields f@ 2|HEXPIRE {#}hash 900@ FIELDS 1 f@
 """.strip().replace("\n", "|").split("|")
 """Writes that must be applied exactly once, or that depend on time or chance. `#` and `@` stand for numbers."""
 SESSION_COMMANDS = (b"SELECT", b"RESET", b"HELLO", b"FUNCTION", b"CONFIG")
@@ -186,6 +187,7 @@ def survives_crashes_of_the_importer_and_of_its_node(target, redis, address):
             follower = stack.enter_context(Follower(target, address, *state))
             follower.replicate_for_a_while()
             target.cluster.kill(0)
+            redis.client.pipeline([["SELECT", 2], ["SET", "flushed", 1], ["FLUSHDB"], ["SELECT", 0]])
             target.cluster.start(0)
             target.cluster.wait_ready()
             follower.replicate_for_a_while()

@@ -125,6 +125,8 @@ impl Link {
             )?;
         }
         call(connection, &["REPLCONF", "capa", "eof", "capa", "psync2"])?;
+        // Valkey sends hashes with field expiry only to a replica of version 9 or later. Redis rejects the option.
+        let _ = call(connection, &["REPLCONF", "version", "9.1.0"]);
         if std::mem::take(&mut self.progress.lock().needs_snapshot) {
             self.received = None;
         }
