@@ -36,6 +36,12 @@ RELEASED ?= 1.0.0
 # Options of the differential test that make commands take other execution paths.
 DIFFERENTIAL_VARIANTS = "--tracking" "--notifications KEAn" "--tracking --notifications KEAn" "--notifications Ex" \
 	"--row-cache-size 4kb" "--row-cache-size 4kb --nodes 3"
+REDIS = redis-server=8.8.0
+# The differential test against Redis and Valkey. The arguments are the seed, and the rounds of the main run and of each variant.
+DIFFERENTIAL = for redis in $$(scripts/newer-references.sh $(REDIS)); do \
+	valkey=$$(scripts/newer-references.sh valkey-server=9.1.0); \
+	for variant in "--rounds $(2)" $(DIFFERENTIAL_VARIANTS) "--redis $$valkey --arbiter $$redis" "--redis $$valkey --cases compat/differential-valkey.txt"; do \
+		python3 compat/differential.py --binary $(GYRE) --redis $$redis --seed $(1) --rounds $(3) $$variant; done; done
 
 # RocksDB is compiled separately from the workspace (see scripts/rocksdb/Cargo.toml). This command prefix
 # builds RocksDB if necessary, and tells Cargo to link the resulting library.
@@ -77,11 +83,7 @@ nightly-blackbox: build ## run the black-box tests that take minutes, and a shor
 nightly-compat: build ## test every client library through every node and during rebalancing; compare with newer Redis and Valkey
 	python3 compat/run.py --binary $(GYRE) --entries $(ENTRIES)
 	python3 compat/rebalancing.py --binary $(GYRE)
-	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
-	for variant in $(DIFFERENTIAL_VARIANTS); do \
-		python3 compat/differential.py --binary $(GYRE) --seed new --rounds 1500 $$variant || exit 1; done
-	for server in $$(scripts/newer-references.sh); do \
-		python3 compat/differential.py --binary $(GYRE) --redis $$server || exit 1; done
+	$(call DIFFERENTIAL,new,5000,1500)
 
 nightly-mutants: deps ## check that the unit tests catch bugs that are planted in the source code
 	tests/mutants.py
@@ -129,14 +131,13 @@ faults: build ## run every fault scenario, including the long ones, and print th
 	$(BLACKBOX) --test faults -- --include-ignored --test-threads 1
 
 compat: build ## compare Gyre's replies with those of redis-server, and test existing Redis clients against a three-node cluster
-	python3 compat/differential.py --binary $(GYRE)
-	for variant in $(DIFFERENTIAL_VARIANTS); do \
-		python3 compat/differential.py --binary $(GYRE) --rounds 30 $$variant || exit 1; done
-	for server in $$(scripts/newer-references.sh redis-server=7.2.11); do \
-		python3 compat/key_events.py --binary $(GYRE) --redis $$server && \
-		python3 compat/key_events.py --binary $(GYRE) --redis $$server --nodes 5 --rounds 60 || exit 1; done
+	$(call DIFFERENTIAL,1,225,30)
+	for redis in $$(scripts/newer-references.sh $(REDIS)); do \
+		python3 compat/key_events.py --binary $(GYRE) --redis $$redis; \
+		python3 compat/key_events.py --binary $(GYRE) --redis $$redis --nodes 5 --rounds 60; done
+	python3 compat/sentinel.py --binary $(GYRE)
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')
-	python3 compat/migration.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh redis-server=8.8.0 valkey-server=9.1.0)
+	python3 compat/migration.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh)
 	for weed in $$(scripts/newer-references.sh seaweedfs=4.18:weed); do \
 		python3 compat/object_storage.py --binary $(GYRE) --weed $$weed; done
 	for helm in $$(scripts/newer-references.sh kubernetes-helm=4.2.0:helm); do \

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates docs/compatibility.md, which lists every command of Redis 7.2 and whether Gyre supports it.
+"""Generates docs/compatibility.md, which lists every command of Redis 8.8 and whether Gyre supports it.
 
 The script asks a Redis server and a Gyre node which commands they have. It takes the notes about individual
 commands from commands.txt, which has the sections `[missing]` (unsupported commands) and `[different]`
@@ -23,13 +23,14 @@ from harness.servers import GyreCluster, DurableRedis  # noqa: E402
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOTES_PATH = os.path.join(ROOT, "compat", "commands.txt")
 PAGE_PATH = os.path.join(ROOT, "docs", "compatibility.md")
-REDIS_VERSION = (7, 2)
+REDIS_VERSION = (8, 8)
 MISSING, DIFFERENT = "missing", "different"
 GROUP_TITLES = {
     "string": "Strings and counters", "bitmap": "Bitmaps", "hash": "Hashes", "list": "Lists", "set": "Sets",
     "sorted-set": "Sorted sets", "stream": "Streams", "geo": "Geospatial", "hyperloglog": "HyperLogLog",
     "generic": "Keys", "pubsub": "Pub/sub", "transactions": "Transactions",
     "scripting": "Scripts and functions", "connection": "Connection", "server": "Server", "cluster": "Cluster",
+    "array": "Arrays", "module": "Vector sets",
 }  # fmt: skip
 """The section title for each of Redis's command groups, in page order."""
 
@@ -42,7 +43,7 @@ def main():
     with DurableRedis(options.redis or reference_redis()) as redis:
         redis_commands = {name: entry for name, entry in query_commands(redis.addresses[0]).items() if introduced_in(entry) <= REDIS_VERSION}
     if REDIS_VERSION not in map(introduced_in, redis_commands.values()):
-        sys.exit("this Redis is older than 7.2: specify a newer one with --redis")
+        sys.exit("this Redis is older than 8.8: specify a newer one with --redis")
     with GyreCluster(options.binary, nodes=1) as gyre:
         gyre_commands = query_commands(gyre.addresses[0])
     notes, errors = read_notes(redis_commands, gyre_commands)
@@ -73,13 +74,13 @@ def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default_binary, help="gyre binary to query (default: %(default)s)")
-    parser.add_argument("--redis", help="redis-server 7.2 to query (default: from scripts/newer-references.sh)")
+    parser.add_argument("--redis", help="redis-server 8.8 to query (default: from scripts/newer-references.sh)")
     parser.add_argument("--check", action="store_true", help="only check that the page is up to date")
     return parser.parse_args()
 
 
 def reference_redis():
-    """Returns the path of the redis-server 7.2 that scripts/newer-references.sh installs. If that script
+    """Returns the path of the redis-server 8.8 that scripts/newer-references.sh installs. If that script
     installs nothing, falls back to the `redis-server` on the PATH.
     """
     script = os.path.join(ROOT, "scripts", "newer-references.sh")
@@ -101,7 +102,7 @@ def query_commands(address):
         entry = to_dict(entry)
         subcommands = {full_name: to_dict(command_entry) for full_name, command_entry in to_dict(entry.get(b"subcommands", [])).items()}
         for full_name, command_entry in (subcommands or {name: entry}).items():
-            commands[full_name.decode()] = {**command_entry, b"flags": flags.get(full_name, [])}
+            commands[full_name.decode().lower()] = {**command_entry, b"flags": flags.get(full_name, [])}
     return commands
 
 
@@ -183,7 +184,7 @@ def render(redis_commands, gyre_commands, notes):
         raise ValueError(f"groups without a title: {untitled_groups}")
     unsupported_names = [name for name in redis_commands if name not in gyre_commands]
     summary = (
-        f"Redis 7.2 has {len(redis_commands)} commands, counting each subcommand separately. "
+        f"Redis 8.8 has {len(redis_commands)} commands, counting each subcommand separately. "
         f"Gyre supports {len(redis_commands) - len(unsupported_names)} of them, "
         f"with all options unless noted here. The other {len(unsupported_names)} are listed with the reason for their omission. "
         "[Commands](commands.md) describes the differences that apply to all commands, and Gyre's own commands. This page is "

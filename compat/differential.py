@@ -12,6 +12,7 @@ differences.
 
 import argparse
 import ast
+import contextlib
 import os
 import random
 import re
@@ -23,7 +24,7 @@ import time
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from harness.allowed import is_parsed_differently_after_7_0, is_allowed, is_valkey_difference  # noqa: E402
+from harness.allowed import is_allowed  # noqa: E402
 from harness.key_lifecycle import EXPIRE_AND_RUN, EXPIRY_WAIT_SECONDS, lifecycle_commands  # noqa: E402
 from harness.random_commands import KEYS, choose_templates, random_command  # noqa: E402
 from harness.resp import RawResp  # noqa: E402
@@ -44,8 +45,10 @@ def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stop the servers on SIGTERM too
     print(f"seed {options.seed}", flush=True)
     flags = ["--row-cache-size", options.row_cache_size] if options.row_cache_size else []
-    with GyreCluster(options.binary, options.nodes, flags) as gyre, RedisReference(options.redis, 0) as redis:
+    with GyreCluster(options.binary, options.nodes, flags) as gyre, RedisReference(options.redis, 0) as redis, contextlib.ExitStack() as stack:
         pair = ServerPair(redis.standalone, gyre.addresses[0])
+        if options.arbiter:
+            pair.arbiter = RawResp(stack.enter_context(RedisReference(options.arbiter, 0)).standalone)
         # Redis gets the same subscribers, because they affect the replies to PUBSUB.
         if options.notifications:
             assert pair.gyre.pipeline([["CONFIG", "SET", "notify-keyspace-events", options.notifications]]) == [OK]
@@ -54,7 +57,9 @@ def main():
         if options.tracking:
             start_subscriber(redis.standalone, "SUBSCRIBE", "__redis__:invalidate")
             pair.invalidation_client_id = start_subscriber(gyre.addresses[0], "SUBSCRIBE", "__redis__:invalidate")
-        differences = check_cases(pair) + check_arity(pair) + check_random(pair, options)
+        differences = check_cases(pair, options.cases or CASES_PATH)
+        if not options.cases:
+            differences += check_arity(pair) + check_random(pair, options)
     for text in differences:
         print(text)
     print(f"{len(differences)} differences")
@@ -79,12 +84,14 @@ def parse_arguments(has_variants=False):
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default_binary, help="gyre binary (default: %(default)s)")
-    parser.add_argument("--redis", default="redis-server", help="redis-server binary (default: %(default)s)")
+    parser.add_argument("--redis", default="redis-server", help="Redis 8.8 binary (default: %(default)s)")
     parser.add_argument("--nodes", type=int, default=1, help="number of Gyre nodes (default: %(default)s)")
     parser.add_argument("--seed", default="1", help="seed for the random commands, or `new` for a random seed (default: 1)")
     parser.add_argument("--rounds", type=int, default=225, help="rounds of random commands (default: %(default)s)")
     parser.add_argument("--find", type=int, default=1, help="stop after this many differences (default: %(default)s)")
     if has_variants:
+        parser.add_argument("--arbiter", help="Redis binary that Gyre may follow where it disagrees with --redis, which is then Valkey")
+        parser.add_argument("--cases", help="run only the cases in this file")
         parser.add_argument("--notifications", metavar="CLASSES", help="set Gyre's notify-keyspace-events, for example to KEA")
         parser.add_argument("--tracking", action="store_true", help="enable CLIENT TRACKING on the connection to Gyre")
         parser.add_argument("--row-cache-size", metavar="SIZE", help="Gyre's setting; 4kb pages every collection of three elements")
@@ -99,7 +106,7 @@ class ServerPair:
     def __init__(self, redis_address, gyre_address):
         self.redis, self.gyre = RawResp(redis_address), RawResp(gyre_address)
         self.invalidation_client_id = None
-        self.is_newer_than_7_0 = b"redis_version:7.0" not in self.redis.pipeline([[b"INFO", b"server"]])[0]
+        self.arbiter = None
 
     def first_difference(self, commands, protocol):
         """Runs `commands` on empty databases. Returns the first difference as
@@ -111,15 +118,17 @@ class ServerPair:
             assert self.gyre.pipeline([["CLIENT", "TRACKING", "ON", "REDIRECT", self.invalidation_client_id]]) == [OK]
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
         replies = zip(commands, send_commands(self.redis, commands), send_commands(self.gyre, commands), strict=True)
+        arbiter_replies = self.arbiter and send_commands(self.arbiter, commands)
         for index, (command, redis_reply, gyre_reply) in enumerate(replies):
             # The first reply is the one to HELLO, which describes the server and therefore always differs.
             if index == 0 or redis_reply == gyre_reply or is_allowed(command, redis_reply, gyre_reply):
                 continue
             if is_encoding_after_bit_write(commands[: index + 1], redis_reply, gyre_reply):
                 continue
-            if not (self.is_newer_than_7_0 and is_valkey_difference(command, redis_reply, gyre_reply)):
-                # Do not count the three commands that were prepended above.
-                return index - 3, redis_reply, gyre_reply
+            if arbiter_replies and (arbiter_replies[index] == gyre_reply or is_allowed(command, arbiter_replies[index], gyre_reply)):
+                continue
+            # Do not count the three commands that were prepended above.
+            return index - 3, redis_reply, gyre_reply
         return None
 
 
@@ -153,17 +162,17 @@ def send_commands(server, commands):
     return replies + server.pipeline(commands[len(replies) :])
 
 
-def check_cases(pair):
-    """Runs every case of differential.txt in RESP2 and RESP3. Returns the differences."""
+def check_cases(pair, path):
+    """Runs every case of the file `path` in RESP2 and RESP3. Returns the differences."""
     differences = []
-    with open(CASES_PATH) as file:
+    with open(path) as file:
         lines = [line.strip() for line in file if line.strip() and not line.startswith("#")]
     for line in lines:
         for protocol in (b"2", b"3"):
             difference = pair.first_difference(parse(line), protocol)
             if difference:
                 differences.append(describe(parse(line), protocol, difference))
-    print(f"ran {len(lines)} cases from differential.txt", flush=True)
+    print(f"ran {len(lines)} cases from {os.path.basename(path)}", flush=True)
     return differences
 
 
@@ -204,7 +213,7 @@ def check_random(pair, options):
     while rounds < options.rounds and len(differences) < options.find:
         rounds += 1
         protocol = rng.choice([b"2", b"3"])
-        commands = lifecycle_commands(rng, COMMANDS_PER_ROUND) if rounds % 3 == 0 else random_round(rng, pair)
+        commands = lifecycle_commands(rng, COMMANDS_PER_ROUND) if rounds % 3 == 0 else random_round(rng)
         difference = pair.first_difference(commands, protocol)
         if difference:
             signature = (commands[difference[0]][0].upper(), difference[1][:40])
@@ -219,12 +228,10 @@ def check_random(pair, options):
     return list(differences.values())
 
 
-def random_round(rng, pair):
+def random_round(rng):
     """Returns one round of random commands, followed by reads of all keys."""
     templates = choose_templates(rng)
     commands = [random_command(rng, templates) for _ in range(COMMANDS_PER_ROUND)]
-    if pair.is_newer_than_7_0:
-        commands = [args for args in commands if not is_parsed_differently_after_7_0(args)]
     for db in DATABASES:
         commands += [[b"SELECT", db], *([*read, key] for key in KEYS for read in READ_COMMANDS)]
         commands += [[b"SORT", key, b"ALPHA"] for key in KEYS]

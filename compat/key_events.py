@@ -9,6 +9,7 @@ import os
 import random
 import signal
 import sys
+import time
 from itertools import pairwise
 
 sys.dont_write_bytecode = True
@@ -64,15 +65,23 @@ def is_suitable(args):
     name = args[0].upper()
     if name.startswith((b"BL", b"BR", b"BZ")):
         return args[1:2] == [b"0.001"] if name.endswith(b"MPOP") else args[-1] == b"0.001"
-    if name == b"SET" and any(option.upper() in (b"EXAT", b"PXAT") and len(time) < 9 for option, time in pairwise(args)):
+    if name in (b"SET", b"MSETEX") and any(option.upper() in (b"EXAT", b"PXAT") and len(time) < 9 for option, time in pairwise(args)):
         # The time has passed, so Redis publishes `expired` at an unpredictable moment.
         return False
     return name not in (b"HELLO", b"RESET")
 
 
-def is_known_difference(name, redis_effects, gyre_effects):
-    """Whether the side effects of the command `name` differ in one of the known ways."""
-    if name in ABORT_ONLY_IN_REDIS:
+def has_past_expiry(args):
+    """Whether the options of a command contain an expiry time that has already passed."""
+    limits = {b"EX": 0, b"PX": 0, b"EXAT": time.time(), b"PXAT": time.time() * 1000}
+    return any(value.isdigit() and int(value) <= limits.get(option.upper(), -1) for option, value in zip(args, args[1:]))
+
+
+def is_known_difference(args, redis_effects, gyre_effects):
+    """Whether the side effects of the command `args` differ in one of the known ways."""
+    name = args[0].upper()
+    # Redis creates an absent hash and deletes it again. Gyre writes nothing.
+    if name in ABORT_ONLY_IN_REDIS or name == b"HSETEX" and has_past_expiry(args):
         return redis_effects == [ABORTED, *gyre_effects]
     return name in ABORT_ONLY_IN_GYRE and gyre_effects == [ABORTED, *redis_effects]
 
@@ -117,7 +126,7 @@ class ObserverPair:
                 # Only one server has run the command, so their data may differ from here on.
                 break
             self.compared_count += 1
-            if redis_effects != gyre_effects and not is_known_difference(commands[index][0].upper(), redis_effects, gyre_effects):
+            if redis_effects != gyre_effects and not is_known_difference(commands[index], redis_effects, gyre_effects):
                 return index, redis_effects, gyre_effects
         return None
 

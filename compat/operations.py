@@ -100,7 +100,7 @@ def remap_ports(text, base_port):
             text = re.sub(rf"\b{port + offset}\b", f"@{base_port + port - EXAMPLE_FIRST_PORT + offset}", text)
     text = text.replace("@", "")
     # A `gyre` command without `--port` would connect to the default port, 6379, so add the flag.
-    return re.sub(r"^    (gyre (?!server)(?:(?!--port).)*)$", rf"    \1 --port {base_port}", text, flags=re.MULTILINE)
+    return re.sub(r"^    (gyre (?!server|backup list|backup verify)(?:(?!--port).)*)$", rf"    \1 --port {base_port}", text, flags=re.MULTILINE)
 
 
 def run_block(text, directory, environment, log):

@@ -80,7 +80,7 @@ async def connect_case(job):
                 equal(await r.ping(route=ByAddressRoute(*split_address(node))), b"PONG")
             return
         info = (await r.info()).decode()
-        equal("redis_version:7." in info, True, "redis_version:7 in INFO")
+        equal("redis_version:8." in info, True, "redis_version:8 in INFO")
         equal("role:master" in info, True, "role:master in INFO")
         equal(await r.client_getname(), b"compat")
 

@@ -54,7 +54,7 @@ def connect_case(job):
     equal(cli("PING", "hello world"), "hello world")
     equal(cli("ECHO", "a ✓ b"), "a ✓ b")
     info = dict(line.split(":", 1) for line in cli("INFO").splitlines() if ":" in line)
-    equal(info["redis_version"].split(".")[0], "7", "major redis_version")
+    equal(info["redis_version"].split(".")[0], "8", "major redis_version")
     equal(info["role"], "master", "role")
     between(int(cli("TIME").splitlines()[0]), time.time() - 60, time.time() + 60, "TIME")
     equal(cli.lines("CLIENT SETNAME compat", "CLIENT GETNAME"), ["OK", "compat"])

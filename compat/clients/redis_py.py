@@ -111,7 +111,7 @@ async def connect_case(job):
         equal(await r.ping(), True)
         equal(await r.echo("a\r\nb ✓"), "a\r\nb ✓".encode())
         info = await r.info()
-        equal(str(info["redis_version"]).split(".")[0], "7", "major redis_version")
+        equal(str(info["redis_version"]).split(".")[0], "8", "major redis_version")
         equal(info["role"], "master", "role")
         between(await r.dbsize(), 0, 1 << 62, "DBSIZE")
         seconds = (await r.time())[0]

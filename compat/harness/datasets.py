@@ -70,10 +70,25 @@ def populate(client, rng):
             client.call("HSET", f"hash:{size}", *(part for value in values for part in (value, random_value(rng))))
             client.call("ZADD", f"zset:{size}", *(part for value in values for part in (random_score(rng), value)))
             create_stream(client, rng, f"stream:{size}", values)
+        if has_field_expiry(client):
+            for key in ("hash:2", "hash:600"):
+                client.call("HSETEX", key, "PXAT", 9 * 10**12, "FIELDS", 1, "expiring", 1)
         client.call("PFADD", "sketch", *range(1000))
         client.call("SET", "expires", "soon", "PX", 10_000_000)
         client.call("PEXPIRE", "hash:10", 20_000_000)
     client.call("SELECT", 0)
+
+
+def has_field_expiry(client):
+    """Whether the server has the commands for field expiry."""
+    return client.call("COMMAND", "INFO", "HSETEX") != [None]
+
+
+def hash_contents(client, key):
+    """Returns the fields of a hash, and their expiry times."""
+    pairs = sorted_pairs(client.call("HGETALL", key))
+    names = [name for name, _ in pairs]
+    return pairs, client.call("HPEXPIRETIME", key, "FIELDS", len(names), *names) if has_field_expiry(client) else [-1] * len(names)
 
 
 def random_value(rng):
@@ -119,7 +134,8 @@ def stream_contents(client, key):
     """Returns the observable state of a stream, except for idle times."""
     info = client.call("XINFO", "STREAM", key)
     info = dict(zip(info[::2], info[1::2]))
-    groups = client.call("XINFO", "GROUPS", key)
+    # The last field, the lag, is computed differently before Redis 8.
+    groups = [group[:-2] for group in client.call("XINFO", "GROUPS", key)]
     pending = [entry for group in groups for entry in client.call("XPENDING", key, group[1], "-", "+", 1_000_000)]
     info_fields = [b"length", b"last-generated-id", b"max-deleted-entry-id", b"entries-added"]
     consumers = [consumer for group in groups for consumer in client.call("XINFO", "CONSUMERS", key, group[1])]
@@ -138,7 +154,7 @@ VALUE_READERS = {
     "string": lambda client, key: client.call("GET", key),
     "list": lambda client, key: client.call("LRANGE", key, 0, -1),
     "set": lambda client, key: sorted(client.call("SMEMBERS", key)),
-    "hash": lambda client, key: sorted_pairs(client.call("HGETALL", key)),
+    "hash": hash_contents,
     "zset": lambda client, key: [
         (member, float(score)) for member, score in sorted_pairs(client.call("ZRANGE", key, 0, -1, "WITHSCORES"))
     ],

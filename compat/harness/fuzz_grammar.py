@@ -13,6 +13,9 @@ MANY_REPEATS = 300
 overflow a count that is stored in one byte.
 """
 
+DISRUPTIVE_COMMANDS = {"shutdown", "client|pause", "save", "bgsave", "migrate"}
+"""These commands stop or pause the node, or connect to the host that they name."""
+
 
 @dataclasses.dataclass
 class Spec:
@@ -39,7 +42,7 @@ def discover_commands(node):
             add_specs(info[9], _pairs_to_dict(doc.get("subcommands", [])))
 
     add_specs(node.call("COMMAND"), _pairs_to_dict(node.call("COMMAND", "DOCS")))
-    return sorted(specs, key=lambda spec: spec.name)
+    return sorted((spec for spec in specs if spec.name not in DISRUPTIVE_COMMANDS), key=lambda spec: spec.name)
 
 
 def _pairs_to_dict(names_and_values):

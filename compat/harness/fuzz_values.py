@@ -73,6 +73,8 @@ KEYS = {
         "numbers": _parse_commands(f"SADD @ 1 2 -3 {2**63 - 1}"),
         "large-set": [["SADD", "@", *_NUMBER_MEMBER_ARGS[1::2]]],
     },
+    "json": {"document": [["JSON.SET", "@", "$", '{"a":[1,2.5,{"a":"x"}],"b":true,"c":9223372036854775807}']]},
+    "bf": {"filter": _parse_commands("BF.INSERT @ CAPACITY 2 ITEMS a b c")},
     "sorted-set": {
         "zset": _parse_commands("ZADD @ 1 a 2 b 2 c -inf low inf high 1e308 m1"),
         "lexical": _parse_commands("ZADD @ 0 a 0 b 0 c"),
@@ -145,6 +147,9 @@ BY_NAME = {
     "cursor": ([0], INTEGERS[1]),
     "protover": ([2, 3], INTEGERS[1]),
     "threshold": ([0, 1, 2, 5], INTEGERS[1] + 4 * STREAM_IDS[1]),
+    "path": (["$", ".", "$.a", "$..a", "$..*", "b", "$.c", "$.new", "$.a[-1]", "$.a[?(@>1)]"], [f"$.a[{-2**53 + 1}::-1]", "$[", "$..", *STRINGS[1]]),
+    "numfields": ([1, 1, 2], INTEGERS[1]),
+    "numids": ([1, 1, 2], INTEGERS[1]),
     "operator": (["=", "~"], STRINGS[1]),
     "group": (["g", "g", "g", "h", "new"], STRINGS[1]),
     "consumer": (["c", "d"], STRINGS[1]),

@@ -73,6 +73,9 @@ POOLS = {
     "group": [b"g", b"h", b"g", b"h", b"none"],
     "consumer": [b"c", b"d", b"e"],
     "idle": [b"0", b"0", b"100000", b"x"],
+    "digest": [b"eaf06c6480b2cd11", b"EAF06C6480B2CD11", b"0" * 16, b"x"],
+    "operator": [b"DIFF", b"diff1", b"ANDOR", b"ONE"],
+    "nack_mode": [b"SILENT", b"fail", b"FATAL", b"x"],
     "arbitrary_word": [b"x", b"", b"NX", b"GET", b"BIT", b"0"],
 }
 
@@ -86,6 +89,11 @@ POOLS = {
 #   a key of `PAIRS`.
 OPTIONS = {
     "set": [*EXPIRY_OPTIONS, "NX", "XX", "GET", "KEEPTTL"],
+    "compare": ["IFEQ value", "IFNE value", "IFDEQ digest", "IFDNE digest"],
+    "increx": [*EXPIRY_OPTIONS, "SATURATE", "LBOUND integer", "UBOUND integer", "PERSIST", "ENX"],
+    "hsetex": [*EXPIRY_OPTIONS, "FNX", "FXX", "KEEPTTL"],
+    "references": ["KEEPREF", "DELREF", "ACKED"],
+    "xnack": ["FORCE", "RETRYCOUNT count"],
     "getex": [*EXPIRY_OPTIONS, "PERSIST"],
     "condition": EXPIRE_CONDITIONS,
     "copy": ["DB db", "REPLACE"],
@@ -97,12 +105,12 @@ OPTIONS = {
     "scan": ["MATCH pattern", "COUNT integer", "TYPE value"],
     "hello": ["SETNAME value"],
     "rank": ["RANK index", "COUNT count", "MAXLEN count"],
-    "elementscan": ["MATCH pattern", "COUNT 100"],
+    "elementscan": ["MATCH pattern", "COUNT 100", "NOVALUES"],
     "limit": ["LIMIT count"],
     "zadd": ["NX", "XX", "GT", "LT", "CH", "INCR"],
     "zrange": ["LIMIT index index", "WITHSCORES", "REV"],
     "zlimit": ["LIMIT index index", "WITHSCORES"],
-    "weights": ["WEIGHTS score score", "AGGREGATE MIN", "AGGREGATE MAX", "AGGREGATE SUM"],
+    "weights": ["WEIGHTS score score", "AGGREGATE MIN", "AGGREGATE MAX", "AGGREGATE SUM", "AGGREGATE COUNT"],
     "sort": ["LIMIT index index", "ASC", "DESC", "ALPHA", "ALPHA", "GET sort_pattern", "STORE key"],
     "xcount": ["COUNT count"],
     "trim": ["MAXLEN count", "MAXLEN = count", "MAXLEN ~ count", "MINID id", "MINID ~ id LIMIT count", "LIMIT count", "NOMKSTREAM"],
@@ -116,7 +124,8 @@ STRING_AND_GENERIC_COMMANDS = """
 SET key value|SET key value|SET key value set*|SET key value set*|SETNX key value|GETSET key value|GETDEL key
 SETEX key seconds value|PSETEX key millis value|GET key|GETEX key getex*|APPEND key value|STRLEN key
 SETRANGE key offset value|GETRANGE key offset offset|SUBSTR key offset offset|LCS key key lcs*
-MGET key+|MSET pair+|MSETNX pair+
+MGET key+|MSET pair+|MSETNX pair+|MSETEX 2 key value key value set*|SET key value compare* set*|DELEX key compare*|DIGEST key
+INCREX key increx*|INCREX key BYINT integer increx*|INCREX key BYFLOAT float increx*|BITOP operator key key+
 INCR key|DECR key|INCRBY key integer|DECRBY key integer|INCRBYFLOAT key float|INCRBYFLOAT key float
 SETBIT key offset bit|GETBIT key offset|BITCOUNT key|BITCOUNT key offset offset unit*|BITPOS key bit
 BITPOS key bit offset|BITPOS key bit offset offset unit*|BITOP AND key key+|BITOP OR key key+|BITOP XOR key key+
@@ -140,6 +149,10 @@ HASH_COMMANDS = """
 HSET key field+|HSET key field+|HMSET key field+|HSETNX key member value|HGET key member|HMGET key member+|HDEL key member+
 HEXISTS key member|HLEN key|HSTRLEN key member|HKEYS key|HVALS key|HGETALL key|HINCRBY key member integer
 HINCRBYFLOAT key member float|HSCAN key 0 elementscan*|HRANDFIELD key 100|HRANDFIELD key 100 WITHVALUES
+HEXPIRE key seconds FIELDS 2 member member|HPEXPIRE key millis FIELDS 1 member|HPERSIST key FIELDS 2 member member
+HEXPIREAT key at_seconds condition* FIELDS 1 member|HPEXPIREAT key at_millis condition* FIELDS 2 member member
+HTTL key FIELDS 1 member|HPTTL key FIELDS 1 member|HEXPIRETIME key FIELDS 1 member|HPEXPIRETIME key FIELDS 2 member member
+HSETEX key hsetex* FIELDS 2 member value member value|HGETEX key getex* FIELDS 2 member member|HGETDEL key FIELDS 2 member member
 """
 SET_COMMANDS = """
 SADD key member+|SADD key member+|SADD key integer+|SREM key member+|SISMEMBER key member|SMISMEMBER key member+|SCARD key
@@ -167,6 +180,8 @@ GEOSEARCH key FROMMEMBER member BYBOX distance distance distance_unit geo*|GEORA
 GEOSEARCHSTORE key key FROMLONLAT 15 37 BYRADIUS distance distance_unit
 """
 STREAM_COMMANDS = """
+XDELEX key references* IDS 2 id id|XACKDEL key group references* IDS 2 id id|XNACK key group nack_mode IDS 2 id id xnack*
+XTRIM key MAXLEN count references*|XADD key references* MINID id newid member value|XREAD STREAMS key +
 XADD key newid field+|XADD key newid field+|XADD key newid member value|XADD key trim* newid member value|XLEN key
 XRANGE key from to xcount*|XREVRANGE key to from xcount*|XDEL key id id|XTRIM key MAXLEN count|XTRIM key trim*
 XREAD xcount* STREAMS key id|XREAD COUNT 2 BLOCK 1 STREAMS key key id id|XSETID key 90-1|XSETID key 90-1 ENTRIESADDED 99 MAXDELETEDID id
@@ -271,6 +286,9 @@ def hits_redis_quirk(args):
     the minimum 64-bit integer as an overflow.
     """
     name, options = args[0].upper(), [arg.upper() for arg in args]
+    if b"SETNAME" in options:
+        # Redis validates a client name only up to its first NUL byte.
+        return any(b"\x00" in arg for arg in args)
     if name == b"XSETID":
         # Since Redis 7.2, XSETID rejects an ID that is lower than the ID of a deleted entry. Allow only
         # `90-1`, which is higher than all IDs in `XADD_IDS`.
@@ -285,6 +303,6 @@ def hits_redis_quirk(args):
 def has_short_ttl(args):
     """Whether the command may set a TTL that expires during the test."""
     ttl_indexes = [index + 1 for index, arg in enumerate(args) if arg.upper() in (b"EX", b"PX")]
-    if args[0].upper() in (b"SETEX", b"PSETEX", b"EXPIRE", b"PEXPIRE"):
+    if args[0].upper() in (b"SETEX", b"PSETEX", b"EXPIRE", b"PEXPIRE", b"HEXPIRE", b"HPEXPIRE"):
         ttl_indexes.append(2)
     return any(arg.isdigit() and 0 < int(arg) < 100_000 for index in ttl_indexes for arg in args[index : index + 1])

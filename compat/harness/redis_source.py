@@ -12,10 +12,10 @@ from harness.packages import install_dir, install_once, run
 
 REDIS_VERSION = "7.0"
 APT_SOURCES = "/etc/apt/sources.list"
-# The suite configures Redis's encodings and persistence. Gyre has no such settings, and the resulting error
+# The suite configures Redis's persistence. Gyre has no such settings, and the resulting error
 # would abort the unit. So the first entry of `PATCHES` makes the suite skip the CONFIG commands for the
 # settings that match this pattern.
-REDIS_ONLY_SETTINGS = "(hash|list|set|zset)-max-|list-compress-|hll-sparse-|sanitize-|save$|save |rdb-"
+REDIS_ONLY_SETTINGS = "sanitize-|save$|save |rdb-"
 # The end of the Tcl procedure through which the suite sends commands.
 SEND_COMMAND_TCL = '    [srv $level "client"] {*}$args\n}'
 # Tcl code that waits until the client `$id` is blocked, and then unblocks it.
@@ -47,10 +47,6 @@ PATCHES = [
     ("tests/unit/acl-v2.tcl", '"This user has', '"User command-test has'),
     ("tests/unit/acl-v2.tcl", "NOPERM*keys*", "NOPERM*key*"),
     ("tests/unit/acl.tcl", "NOPERM*channels*", "NOPERM*channel*"),
-    # Gyre has no MIGRATE. Disable the assertions about MIGRATE by replacing the two Tcl comments around them
-    # with `if 0 {` and `}`.
-    ("tests/unit/acl-v2.tcl", "        # Test migrate, which is marked with incomplete keys", "        if 0 {"),
-    ("tests/unit/acl-v2.tcl", "        # Test SORT, which is marked with incomplete keys", "        }"),
     # This test assumes that one client's XREADGROUP blocks before another client's commands run. Wait until
     # the first client has blocked, as the test does in Redis 7.2. Otherwise `$` may resolve to the entry that
     # the second client adds, and the test hangs.

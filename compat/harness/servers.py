@@ -4,6 +4,7 @@ Each server process runs in its own Unix session. A process is stopped by its PI
 that other servers on the machine are not affected.
 """
 
+import collections
 import os
 import shutil
 import signal
@@ -18,16 +19,22 @@ READY_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 15.0
 
 
+_recent_ports = collections.deque(maxlen=1000)
+
+
 def free_ports(count):
-    """Returns `count` distinct loopback ports that are currently free."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for probe in sockets:
+    """Returns `count` free loopback ports. Avoids those of recent calls, which their servers may not have bound yet."""
+    ports = []
+    for _ in range(100 * count):
+        with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
-        return [probe.getsockname()[1] for probe in sockets]
-    finally:
-        for probe in sockets:
-            probe.close()
+            port = probe.getsockname()[1]
+        if port not in _recent_ports:
+            _recent_ports.append(port)
+            ports.append(port)
+        if len(ports) == count:
+            return ports
+    raise RuntimeError(f"cannot find {count} free ports")
 
 
 def free_base_port(count):

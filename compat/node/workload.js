@@ -95,7 +95,7 @@ async function connect(client, job, isCluster) {
   equal(await client.PING(), 'PONG');
   equal(await client.ECHO('a\r\nb ✓'), 'a\r\nb ✓');
   const info = await client.INFO();
-  equal(/redis_version:7\./.test(info), true, 'redis_version:7 in INFO');
+  equal(/redis_version:8\./.test(info), true, 'redis_version:8 in INFO');
   equal(/role:master/.test(info), true, 'role:master in INFO');
   between(await client.DBSIZE(), 0, 2 ** 53, 'DBSIZE');
 }

@@ -19,7 +19,7 @@ pub(super) async fn connect<A: Adapter>(client: &mut A, job: &Job) -> CaseResult
         return Err("INFO is not text".to_owned());
     };
     let info = String::from_utf8_lossy(&info).into_owned();
-    ensure(info.contains("redis_version:7."), "no redis_version:7 in INFO")?;
+    ensure(info.contains("redis_version:8."), "no redis_version:8 in INFO")?;
     ensure(info.contains("role:master"), "no role:master in INFO")?;
     expect_eq(client.call_entry_node(&["CLIENT", "SETNAME", "compat"]).await, "OK", "CLIENT SETNAME")?;
     expect_eq(client.call_entry_node(&["CLIENT", "GETNAME"]).await, "compat", "CLIENT GETNAME")?;
