@@ -187,7 +187,8 @@ def survives_crashes_of_the_importer_and_of_its_node(target, redis, address):
             follower = stack.enter_context(Follower(target, address, *state))
             follower.replicate_for_a_while()
             target.cluster.kill(0)
-            redis.client.pipeline([["SELECT", 2], ["SET", "flushed", 1], ["FLUSHDB"], ["SELECT", 0]])
+            for command in ("SELECT 2", "SET flushed 1", "FLUSHDB", "SELECT 0"):
+                redis.client.call(*command.split())
             target.cluster.start(0)
             target.cluster.wait_ready()
             follower.replicate_for_a_while()
