@@ -123,7 +123,7 @@ pub fn check(node: &Node) -> Health {
     evaluate(inputs)
 }
 
-/// The readiness of a node: whether it can stand in for the next node of a rolling restart. Once a node has caught up,
+/// The readiness of a node: whether a rolling restart may proceed to the next node. Once a node has caught up,
 /// only its own faults make it unready, so that an outage of other nodes does not take it out of service.
 #[derive(Default)]
 pub struct Readiness {

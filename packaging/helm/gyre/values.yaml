@@ -14,7 +14,7 @@ secretName: ""
 settings:
   workers: 2
   memory: 1gb
-  # Seeds without data wait this long for the pods of an existing cluster to find them, which takes a DNS update.
+  # How long empty seeds wait before they form a cluster. If all seeds lose their volumes, see docs/operations/recovery.md.
   bootstrap-settle-ms: 45000
 
 # The memory limit should be at least 1.25 × settings.memory + 64 MB.
