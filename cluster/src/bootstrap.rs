@@ -108,6 +108,8 @@ pub struct Bootstrap {
     status_sent_at: Option<MonoMicros>,
     /// Whether this node has a change to report, so that it should send its next status early.
     has_change_to_report: bool,
+    /// The latest node to report that it belongs to a cluster. Once there is one, this node forms no cluster.
+    known_member: Option<(NodeId, Endpoint)>,
     is_done: bool,
     /// Whether the node has lost its disk and is reclaiming its membership. If so, `options.member` holds the
     /// new incarnation number that the node has requested.
@@ -146,6 +148,7 @@ impl Bootstrap {
             status_seq: 0,
             status_sent_at: None,
             has_change_to_report: true,
+            known_member: None,
             is_done: false,
             is_rejoining: false,
             #[cfg(test)]
@@ -231,7 +234,7 @@ impl Bootstrap {
             BootstrapMessage::Propose { ballot, addr, replication_factor } => {
                 let is_valid =
                     ballot.proposer == from && replication_factor == self.options.replication_factor;
-                if is_valid && !self.view.is_attempt_aborted(&ballot) {
+                if is_valid && self.known_member.is_none() && !self.view.is_attempt_aborted(&ballot) {
                     self.handle_proposal(now, Promise { ballot, addr }, effects);
                 }
             }
@@ -239,12 +242,13 @@ impl Bootstrap {
             BootstrapMessage::Busy { ballot, other_proposer } => {
                 self.handle_busy(now, from, ballot, other_proposer);
             }
-            BootstrapMessage::ClusterExists { cluster_id } if self.options.has_previous_cluster_data => {
+            BootstrapMessage::ClusterExists { cluster_id, .. } if self.options.has_previous_cluster_data => {
                 effects.push(BootstrapEffect::Rejected(AdmissionError::HasPreviousClusterData {
                     cluster: cluster_id,
                 }));
             }
-            BootstrapMessage::ClusterExists { .. } => {
+            BootstrapMessage::ClusterExists { addr, .. } => {
+                self.known_member = Some((from, addr));
                 self.abort_attempt(now);
                 self.request_admission(from, effects);
             }
@@ -362,7 +366,7 @@ impl Bootstrap {
         let own_id = self.options.member.id;
         let status = self.next_status(now);
         let mut to: BTreeSet<NodeId> = self.seeds.iter().filter_map(|seed| seed.node).collect();
-        let mut dial_targets: BTreeMap<NodeId, Endpoint> = BTreeMap::new();
+        let mut dial_targets = BTreeMap::from_iter(self.known_member.clone());
         for peer_status in self.view.recent_statuses(now) {
             dial_targets.extend(peer_status.reachable_nodes.iter().cloned());
         }
@@ -399,6 +403,9 @@ impl Bootstrap {
 
     /// See [`View::required_nodes`].
     fn required_nodes(&self, now: MonoMicros) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
+        if let Some((_, addr)) = &self.known_member {
+            return Err(WaitReason::AwaitingAdmission { addr: addr.clone() });
+        }
         self.view.required_nodes(now, self.options.member.id, &self.seeds, self.options.replication_factor)
     }
 

@@ -119,7 +119,8 @@ pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, by
             reply = Some(rejection);
             return None;
         }
-        let (changes, response) = handle_fresh_node(&mut topology, from, &message);
+        let (changes, response) =
+            handle_fresh_node(&mut topology, &worker.node().local_member().peer_addr, from, &message);
         reply = response;
         changes.any().then_some(topology)
     });
@@ -151,7 +152,10 @@ pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
         if peer.identity.cluster_id == 0 {
             // The peer belongs to no cluster. It may be a member that has lost its disk, and would bootstrap
             // a second cluster unless it is told that this cluster exists.
-            let message = BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id };
+            let message = BootstrapMessage::ClusterExists {
+                cluster_id: topology.cluster_id,
+                addr: worker.node().local_member().peer_addr,
+            };
             // Without a connection, the message is dropped. The bootstrap protocol sends it again later.
             tick.shell.send(peer_id, &Message::Bootstrap { bytes: &encode_message(&message) });
         }

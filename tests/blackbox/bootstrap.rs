@@ -274,3 +274,25 @@ fn every_key_is_readable_once_a_forced_recovery_has_been_waited_for() {
     let mut client = cluster.client(0);
     (0..200).for_each(|key| assert_eq!(client.run(&format!("EXISTS {key}")), Reply::Integer(0)));
 }
+
+#[test]
+fn seeds_that_have_all_lost_their_disks_rejoin_the_surviving_nodes() {
+    let mut cluster = Cluster::start(5);
+    let (id, seeds) = (cluster.client(4).status("cluster-id"), seeds(&cluster.nodes[..2]));
+    let mut client = cluster.client(4);
+    client.run("CONSISTENCY ALL");
+    (0..100).for_each(|key| assert_eq!(client.run(&format!("SET {key} value")), Reply::ok()));
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    cluster.wait_until_marked_down(&[0, 1]);
+    for node in &mut cluster.nodes[..2] {
+        node.lose_disk();
+        node.start(&["--seeds", &seeds, "--bootstrap-settle-ms", "3000"]);
+    }
+    cluster.nodes[..2].iter().for_each(|node| node.wait_for_log("it rejoins under its previous ID"));
+    cluster.wait_until_ready();
+    let mut client = cluster.client(0);
+    assert_eq!(client.status("cluster-id"), id);
+    for key in 0..100 {
+        eventually_equals("the key is restored", &Reply::bulk("value"), || client.run(&format!("GET {key}")));
+    }
+}

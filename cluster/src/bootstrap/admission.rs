@@ -3,7 +3,7 @@
 
 use super::{AdmissionError, BootstrapMessage};
 use crate::node::NodeId;
-use crate::topology::{MemberState, Topology, TopologyChanges};
+use crate::topology::{Endpoint, MemberState, Topology, TopologyChanges};
 
 /// Handles a bootstrap message on a cluster member. Returns the changes made to `topology`, and the reply.
 /// The changes must be durable before the reply is sent.
@@ -21,6 +21,7 @@ use crate::topology::{MemberState, Topology, TopologyChanges};
 /// cluster.
 pub fn handle_fresh_node(
     topology: &mut Topology,
+    own_addr: &Endpoint,
     from: NodeId,
     message: &BootstrapMessage,
 ) -> (TopologyChanges, Option<BootstrapMessage>) {
@@ -29,7 +30,7 @@ pub fn handle_fresh_node(
             let reply = if topology.members.contains_key(&from) {
                 BootstrapMessage::Topology(Box::new(topology.clone()))
             } else {
-                BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id }
+                BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id, addr: own_addr.clone() }
             };
             (TopologyChanges::default(), Some(reply))
         }

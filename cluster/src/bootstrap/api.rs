@@ -138,6 +138,12 @@ pub enum WaitReason {
     /// The seeds will form the cluster among themselves, and then invite or admit this node.
     #[error("waiting for the seeds to form the cluster")]
     AwaitingInvitation,
+    /// A cluster exists, and this node has asked to join it.
+    #[error("waiting for the node at {addr} to admit this node to its cluster")]
+    AwaitingAdmission {
+        /// The peer address of the member.
+        addr: Endpoint,
+    },
     /// Another node is expected to start the bootstrap.
     #[error("waiting for node {from:?} to propose the initial membership")]
     AwaitingProposal {

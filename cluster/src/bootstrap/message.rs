@@ -80,7 +80,12 @@ pub enum BootstrapMessage {
         other_proposer: NodeId,
     },
     /// The sender already belongs to a cluster. The recipient should request admission to that cluster.
-    ClusterExists { cluster_id: u128 },
+    ClusterExists {
+        /// The ID of that cluster.
+        cluster_id: u128,
+        /// The sender's peer address. The recipient has no connection to the sender unless that is one of its seeds.
+        addr: Endpoint,
+    },
     /// Requests admission to the recipient's cluster.
     RequestAdmission {
         /// The topology entry of the requesting node.

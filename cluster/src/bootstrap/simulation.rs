@@ -385,7 +385,8 @@ impl World {
             return self.step_process(to, BootstrapEvent::Message { from, message });
         }
         let mut topology = Topology::decode(self.processes[to].topology.as_ref().unwrap()).unwrap();
-        let (changes, reply) = handle_fresh_node(&mut topology, from, &message);
+        let own_addr = topology.members[&self.processes[to].id].peer_addr.clone();
+        let (changes, reply) = handle_fresh_node(&mut topology, &own_addr, from, &message);
         if changes.any() {
             self.processes[to].topology = Some(topology.encode());
         }

@@ -317,12 +317,12 @@ fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation_number() {
     let topology_message =
         |topology: &Topology| message(2, BootstrapMessage::Topology(Box::new(topology.clone())));
     let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
-    let cluster_exists = message(2, BootstrapMessage::ClusterExists { cluster_id: 9 });
+    let cluster_exists = message(2, BootstrapMessage::ClusterExists { cluster_id: 9, addr: member_addr() });
     let effects = step(&mut bootstrap, 1, cluster_exists);
     let [request @ BootstrapMessage::RequestAdmission { .. }] = sent_messages(&effects)[..] else {
         panic!("{effects:?}")
     };
-    let (changes, reply) = handle_fresh_node(&mut topology, NodeId(1), request);
+    let (changes, reply) = handle_fresh_node(&mut topology, &member_addr(), NodeId(1), request);
     assert!(!changes.any(), "a node is not readmitted under an incarnation number that it has used before");
     assert_eq!(reply, Some(BootstrapMessage::Topology(Box::new(topology.clone()))));
 
@@ -330,9 +330,12 @@ fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation_number() {
     let request = sent_messages(&effects)[0].clone();
     assert!(!bootstrap.is_done());
     let stale_topology = topology.clone();
-    let (changes, _) = handle_fresh_node(&mut topology, NodeId(1), &request);
+    let (changes, _) = handle_fresh_node(&mut topology, &member_addr(), NodeId(1), &request);
     assert!(changes.members && !changes.plan, "the assignment of slots does not change");
-    assert!(!handle_fresh_node(&mut topology, NodeId(1), &request).0.any(), "admission is idempotent");
+    assert!(
+        !handle_fresh_node(&mut topology, &member_addr(), NodeId(1), &request).0.any(),
+        "admission is idempotent"
+    );
     // If a member sends a topology from before the admission, the node repeats its request.
     assert_eq!(sent_messages(&step(&mut bootstrap, 3, topology_message(&stale_topology))), [&request]);
     let effects = step(&mut bootstrap, 4, topology_message(&topology));
@@ -360,7 +363,11 @@ fn a_node_with_data_from_a_previous_cluster_may_help_form_a_new_cluster_but_not_
     let options_with_data = || BootstrapOptions { has_previous_cluster_data: true, ..options(1, 1, &[2]) };
     let rejection = [BootstrapEffect::Rejected(AdmissionError::HasPreviousClusterData { cluster: 9 })];
     let (mut bootstrap, _) = start(options_with_data(), None);
-    let effects = step(&mut bootstrap, 1, message(2, BootstrapMessage::ClusterExists { cluster_id: 9 }));
+    let effects = step(
+        &mut bootstrap,
+        1,
+        message(2, BootstrapMessage::ClusterExists { cluster_id: 9, addr: member_addr() }),
+    );
     assert!(effects.starts_with(&rejection) && !bootstrap.is_done(), "{effects:?}");
     let topology = Topology::bootstrap(9, "test", 3, [1, 2].map(|id| member(NodeId(id), 0, 1)));
     let topology_message = message(2, BootstrapMessage::Topology(Box::new(topology)));
@@ -395,7 +402,7 @@ fn a_node_cannot_join_with_a_wrong_cluster_name_or_request_admission_for_another
     assert!(text.contains("prod") && text.contains("test"), "{text}");
     let mut topology = Topology::bootstrap(9, "test", 3, [member(NodeId(2), 2, 1)]);
     let request = BootstrapMessage::RequestAdmission { member: Box::new(member(NodeId(1), 1, 1)) };
-    let (changes, reply) = handle_fresh_node(&mut topology, NodeId(7), &request);
+    let (changes, reply) = handle_fresh_node(&mut topology, &member_addr(), NodeId(7), &request);
     assert!(!changes.any() && reply.is_none(), "a node cannot request admission for another node");
 }
 
@@ -428,7 +435,7 @@ fn every_message_round_trips_and_is_rejected_if_truncated_or_extended() {
         BootstrapMessage::Propose { ballot, addr: address(1), replication_factor: 3 },
         BootstrapMessage::Promised { ballot },
         BootstrapMessage::Busy { ballot, other_proposer: NodeId(3) },
-        BootstrapMessage::ClusterExists { cluster_id: 1 << 99 },
+        BootstrapMessage::ClusterExists { cluster_id: 1 << 99, addr: member_addr() },
         BootstrapMessage::RequestAdmission { member: member.clone() },
         BootstrapMessage::Topology(Box::new(Topology::bootstrap(3, "name", 3, [*member]))),
         BootstrapMessage::Rejected(AdmissionError::IdInUse { id: NodeId(3) }),
@@ -466,4 +473,24 @@ proptest! {
         // An encoded promise is longer than 26 bytes, which is the minimum size of its ballot alone.
         prop_assert!(Promise::decode(&noise).is_err() || noise.len() > 26);
     }
+}
+
+fn member_addr() -> Endpoint {
+    Endpoint::new("member", 1)
+}
+
+#[test]
+fn a_seed_that_has_heard_from_a_member_dials_it_and_never_forms_a_cluster() {
+    let (mut bootstrap, _) = start(options(1, 1, &[1]), None);
+    step(
+        &mut bootstrap,
+        1,
+        message(2, BootstrapMessage::ClusterExists { cluster_id: 9, addr: member_addr() }),
+    );
+    step(&mut bootstrap, 2, BootstrapEvent::SeedIsSelf { seed_index: 0 });
+    for second in 1..60 {
+        let effects = step(&mut bootstrap, second * 1_000, BootstrapEvent::Tick);
+        assert!(effects.contains(&BootstrapEffect::Dial { node: NodeId(2), addr: member_addr() }));
+    }
+    assert!(!bootstrap.is_done());
 }
