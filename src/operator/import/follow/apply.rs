@@ -132,7 +132,9 @@ impl Applier {
         self.clear(None)?;
         for item in open().map_err(to_error)? {
             match item.map_err(to_error)? {
-                FileItem::Library(source) => load_library(&self.target, &source, &mut self.summary)?,
+                FileItem::Library(source) => {
+                    retry(|| load_library(&self.target, &source, &mut self.summary))?
+                }
                 FileItem::Entry(entry) if self.shard.includes_db(entry.db) => {
                     queue_entry(&mut self.sink, &mut self.summary, &entry, entry.expiry_ms)?;
                 }
@@ -195,7 +197,9 @@ impl Applier {
                 let _ = redis::Cmd::new()
                     .arg(Vec::from_iter(args.from(0)))
                     .exec(&mut retry(|| sink::connect(&self.target))?);
-                copy_libraries(&self.target, &self.shard, &mut self.shard.connect()?, &mut self.summary)?;
+                retry(|| {
+                    copy_libraries(&self.target, &self.shard, &mut self.shard.connect()?, &mut self.summary)
+                })?;
             }
             _ => {
                 let mut write = match table::resolve(args.args()) {
@@ -394,7 +398,7 @@ fn fetch(
 }
 
 /// Repeats an idempotent `request` until it succeeds, for up to [`OUTAGE_DURATION_MAX`].
-fn retry<T, E>(mut request: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+pub(super) fn retry<T, E>(mut request: impl FnMut() -> Result<T, E>) -> Result<T, E> {
     let started_at = Instant::now();
     loop {
         match request() {

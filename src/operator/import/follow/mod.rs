@@ -61,7 +61,7 @@ pub fn follow(target: &NodeClient, url: &str, options: FollowOptions<'_>) -> Res
     while !is_cutover_requested.load(Ordering::Acquire) {
         migration.poll()?;
         if migration.lag_bytes().is_some() && first_users.is_none() {
-            first_users = Some(users::import(target, &shards, false, &[])?);
+            first_users = Some(apply::retry(|| users::import(target, &shards, false, &[]))?);
         }
     }
     if migration.followers.iter().any(|follower| follower.progress.lock().applied.is_none()) {
@@ -69,7 +69,7 @@ pub fn follow(target: &NodeClient, url: &str, options: FollowOptions<'_>) -> Res
     }
     eprintln!("Cutover: applying the remaining writes, and comparing all keys. Interrupt again to abort.");
     let write_count = migration.catch_up()?;
-    users::import(target, &shards, false, &first_users.unwrap_or_default())?;
+    apply::retry(|| users::import(target, &shards, false, first_users.as_deref().unwrap_or_default()))?;
     let result = verify::verify(target, &shards);
     if migration.catch_up()? != write_count {
         return Err(ImportError::SourceNotIdle);
