@@ -141,7 +141,7 @@ pub(crate) async fn query_primary(
         put_command(commands, SEED.name.as_bytes(), [&cx.random_seed().to_le_bytes()[..]].into_iter());
     }
     if !matches!(command.elements, ElementAccess::Named(..))
-        && (cx.can_defer_reply() || cx.is_in_transaction())
+        && (cx.can_defer_reply() || cx.can_stream_reply() || cx.is_in_transaction())
     {
         put_command(commands, DEFER.name.as_bytes(), std::iter::empty());
     }

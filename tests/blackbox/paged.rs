@@ -61,7 +61,6 @@ fn a_list_larger_than_the_memory_is_renamed_sorted_dumped_and_trimmed_in_bounded
 }
 
 #[test]
-#[ignore = "fails: the node peaks at about 230 MiB"]
 fn pops_samples_and_searches_of_more_than_the_memory_use_bounded_memory() {
     const LEN: usize = 40_000;
     let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
@@ -247,4 +246,12 @@ fn hinted_handoff_delivers_every_command_of_a_transaction_on_a_large_collection(
     for line in ["LLEN list", "LLEN copy"] {
         eventually_equals(line, &Reply::Integer(1_502), || stale.run(line));
     }
+}
+
+#[test]
+fn a_sample_that_visits_many_cached_pages_succeeds() {
+    let cluster = Cluster::start_with(1, &["--row-cache-size", "8mb"]);
+    let mut client = cluster.client(0);
+    fill(&mut client, "SADD set", 0..20_000, |number| number.to_string());
+    (0..50).for_each(|_| assert_eq!(client.run("SRANDMEMBER set 500").array().len(), 500));
 }

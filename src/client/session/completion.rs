@@ -372,7 +372,9 @@ fn evaluate_read(
             None,
             &Vec::from_iter(request.arguments.from(2)),
         ) {
-            Ok(QueryReply::Long(_)) => return None,
+            Ok(QueryReply::Long(_)) | Err(CommandError::LongReply | CommandError::NeedsOffload) => {
+                return None;
+            }
             Ok(QueryReply::Whole(reply)) => Ok(reply),
             Err(error) => Err(error),
         }
