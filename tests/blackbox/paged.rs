@@ -255,3 +255,20 @@ fn a_sample_that_visits_many_cached_pages_succeeds() {
     fill(&mut client, "SADD set", 0..20_000, |number| number.to_string());
     (0..50).for_each(|_| assert_eq!(client.run("SRANDMEMBER set 500").array().len(), 500));
 }
+
+#[test]
+fn a_group_reads_a_large_stream_in_parts_and_drops_a_consumer_in_bulk() {
+    const LEN: usize = 12_000;
+    let cluster = Cluster::start_with(3, &NO_REPAIR_FLAGS);
+    let mut client = cluster.client(0);
+    client.pipeline(&Vec::from_iter((0..LEN).map(|number| format!("XADD s * f {}", value(number)))));
+    client.run("XGROUP CREATE s g 0");
+    let [first, second] = ["a", "b"].map(|consumer| {
+        let mut streams = client.run(&format!("XREADGROUP GROUP g {consumer} STREAMS s >")).array();
+        streams.remove(0).array().remove(1).array().len()
+    });
+    assert_eq!(first + second, LEN);
+    assert_eq!(client.run("XGROUP DELCONSUMER s g a").integer().try_into(), Ok(first));
+    assert_eq!(client.run("XPENDING s g").array().remove(0).integer().try_into(), Ok(second));
+    assert_eq!(client.run("XINFO CONSUMERS s g").array().len(), 1);
+}

@@ -169,13 +169,9 @@ fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     if group.consumer(key, consumer).is_none() {
         return Ok(Reply::Integer(0));
     }
-    let consumer_pending =
-        Vec::from_iter(group.pending_of(key, consumer, Id::ZERO).map(|pending| pending.id));
-    for id in &consumer_pending {
-        group.acknowledge(key, *id);
-    }
+    let count = group.acknowledge_all(key, consumer)?;
     group.remove_consumer(key, consumer);
-    Ok(Reply::count(consumer_pending.len()))
+    Ok(Reply::count(count))
 }
 
 /// Looks up a group. Fails if the stream or the group does not exist.

@@ -28,6 +28,7 @@ use gyre_storage::{
     Element, ElementId, PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, PendingListId, SHARED_RANK,
     varint,
 };
+use itertools::Itertools;
 
 use super::entry;
 use super::id::Id;
@@ -36,6 +37,7 @@ use super::state::{
     hash,
 };
 use crate::KeyView;
+use crate::error::CommandError;
 
 /// A pending entry: an entry that has been delivered to a consumer, but not yet acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -191,6 +193,31 @@ impl Group {
             key.remove_by_id(pending.element_id);
         }
         was_pending
+    }
+
+    /// Acknowledges all pending entries of `consumer`, and returns their number. If they are many, scans the group
+    /// and removes them in bulk.
+    pub(super) fn acknowledge_all(&self, key: &mut KeyView, consumer: &[u8]) -> Result<usize, CommandError> {
+        let count_max = key.elements().inline_removals_max();
+        let ids = Vec::from_iter(
+            self.pending_of(key, consumer, Id::ZERO).map(|pending| pending.id).take(count_max + 1),
+        );
+        if ids.len() <= count_max {
+            return Ok(ids.into_iter().filter(|id| self.acknowledge(key, *id)).count());
+        }
+        key.require_offload()?;
+        let (snapshot, mut count) = (key.clone(), 0);
+        let by_entry = self
+            .elements(key)
+            .filter(Element::is_pending_entry)
+            .chunk_by(|element| element.id.raw >> RANK_BITS);
+        let owned = by_entry.into_iter().map(|(_, copies)| Vec::from_iter(copies)).filter(|copies| {
+            let valid =
+                copies.iter().map(PendingEntry::decode).find(|pending| !self.is_stale(&snapshot, pending));
+            valid.is_some_and(|pending| pending.consumer == consumer)
+        });
+        key.remove_scanned(owned.inspect(|_| count += 1).flatten())?;
+        Ok(count)
     }
 
     /// Iterates over the pending entries whose IDs are `start_id` or higher, in ascending order of ID.

@@ -23,6 +23,8 @@ use crate::range_reply::RangeFormat;
 /// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
 /// write.
 const SEEN_TIME_UPDATE_INTERVAL_MS: u64 = 1_000;
+/// One `XREADGROUP` on a paged stream stops after entries of this total size. It is a write, so its reply is built in memory.
+const DELIVERED_BYTES_MAX: usize = 8 << 20;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -271,6 +273,8 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     delivered_entries.extend(take_skipped(&mut group.skipped, count - delivered_entries.len()));
     let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
     // Then deliver the entries after the cursors.
+    let unread = || key.scan(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor)..usize::MAX);
+    let count = limit_count(key, count, || unread().map(|entry| entry.content().len()));
     let entries = key
         .iter(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor))
         .filter(is_after_cursor)
@@ -313,6 +317,10 @@ fn redeliver_pending(
     count: usize,
 ) -> Vec<Reply> {
     let Some(start) = start.next() else { return Vec::new() };
+    let bytes_of = |pending: PendingEntry| {
+        key.with_element(entry::element_id(pending.id), |entry| entry.content().len()).unwrap_or(1)
+    };
+    let count = limit_count(key, count, || group.pending_of(key, consumer, start).map(bytes_of));
     let consumer_pending: Vec<PendingEntry> = group.pending_of(key, consumer, start).take(count).collect();
     let now = key.now().0;
     let entries = consumer_pending.into_iter().map(|mut pending| {
@@ -374,4 +382,14 @@ fn with_statistics(mut entry: Reply, idle_ms: u64, delivery_count: u64) -> Reply
         items.extend([idle_ms, delivery_count].map(number));
     }
     entry
+}
+
+/// Lowers `count` so that entries of the given `sizes` exceed [`DELIVERED_BYTES_MAX`] by at most one entry.
+fn limit_count<I: Iterator<Item = usize>>(key: &KeyView, count: usize, sizes: impl FnOnce() -> I) -> usize {
+    let mut bytes = 0;
+    let is_last = |size| {
+        bytes += size;
+        bytes >= DELIVERED_BYTES_MAX
+    };
+    key.is_paged().then(|| sizes().take(count).position(is_last)).flatten().map_or(count, |index| index + 1)
 }

@@ -113,7 +113,8 @@ impl Element {
         rest.map_or(&[], |(_, name)| name)
     }
 
-    fn is_pending_entry(&self) -> bool {
+    /// Whether this is a pending entry of a consumer group.
+    pub fn is_pending_entry(&self) -> bool {
         self.id.is_in_consumer_group() && self.id.raw & PENDING_BIT != 0
     }
 
