@@ -183,3 +183,14 @@ fn a_paused_write_waits_for_the_end_of_the_pause() {
     run(&mut admin, "CLIENT UNPAUSE");
     assert_eq!(writer.receive().unwrap(), Reply::Integer(1));
 }
+
+#[test]
+fn an_addition_that_would_change_a_million_blocks_of_a_filter_is_rejected() {
+    let cluster = Cluster::start(1);
+    let (mut client, items) =
+        (cluster.client(0), Vec::from_iter((0..5_000).map(|item| item.to_string())).join(" "));
+    let reply = client.run(&format!("BF.INSERT filter ERROR 1e-70 CAPACITY 20000000 ITEMS {items}"));
+    assert!(reply.error().contains("smaller batches"));
+    assert_eq!(client.run("EXISTS filter"), Reply::Integer(0));
+    assert_eq!(client.run(&format!("BF.INSERT filter CAPACITY 20000000 ITEMS {items}")).array().len(), 5_000);
+}

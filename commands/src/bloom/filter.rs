@@ -211,6 +211,17 @@ impl Filter {
         self.layers.iter().map(|layer| number(&layer.shape)).fold(0, u64::saturating_add)
     }
 
+    /// An upper bound on the blocks of the last layer, or of its successor, that adding `item_count` items changes.
+    pub(super) fn blocks_changed_by(&self, item_count: usize) -> usize {
+        self.layers.last().map_or(0, |last| {
+            let BloomLayer { capacity, hash_count, .. } = last.shape;
+            let fills = last.shape.item_count.saturating_add(item_count as u64).div_ceil(capacity);
+            let growth = if fills > 1 { fills.saturating_mul(last.expansion.max(1).into()) } else { 1 };
+            let bytes = last.bytes().saturating_mul(usize::try_from(growth).unwrap_or(usize::MAX));
+            bytes.div_ceil(BLOCK_BYTES).min(item_count.saturating_mul(hash_count as usize))
+        })
+    }
+
     pub(super) fn expansion(&self) -> u32 {
         self.layers.last().map_or(0, |layer| layer.expansion)
     }

@@ -71,6 +71,8 @@ const BAD_ITERATOR: &str = "ERR Second argument must be numeric";
 const CHUNK_BYTES: usize = 1 << 20;
 /// A command that adds more items runs outside the event loop.
 const INLINE_ITEMS_MAX: usize = 1_024;
+/// The blocks that one command changes are held in memory until it commits.
+const CHANGED_BLOCKS_MAX: usize = 1 << 17;
 
 /// The parameters for a new filter.
 #[derive(Clone, Copy)]
@@ -169,6 +171,11 @@ fn insert(key: &mut KeyView, mut args: &[&[u8]]) -> CommandResult {
 fn add_all(key: &mut KeyView, options: Options, items: &[&[u8]]) -> CommandResult {
     if items.len() > INLINE_ITEMS_MAX {
         key.require_offload()?;
+    }
+    if options.open_or_create(&mut key.clone())?.blocks_changed_by(items.len()) > CHANGED_BLOCKS_MAX {
+        return Err(CommandError::text(
+            "ERR too many items for a filter of this size and error rate: add them in smaller batches",
+        ));
     }
     let mut filter = options.open_or_create(key)?;
     let results = itertools::Itertools::take_while_inclusive(
