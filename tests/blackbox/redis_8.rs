@@ -94,7 +94,11 @@ fn the_new_types_survive_save_restore_and_migrate() {
     let (cluster, other) = (Cluster::start(3), Cluster::start(1));
     let mut client = cluster.client(0);
     let expected = run(&mut client, &format!("{WRITES}; {READS}"));
-    assert!(run(&mut client, "SAVE; LASTSAVE").integer() > 0);
+    assert!(client.run("LASTSAVE").integer() > 0);
+    assert_eq!(
+        run(&mut client, "SAVE; LASTSAVE").integer().to_string(),
+        client.info("persistence", "rdb_last_save_time")
+    );
     let backups = cluster.nodes[0].store_dir().with_file_name("backups");
     let port = other.nodes[0].port.to_string();
     assert_eq!(

@@ -68,9 +68,12 @@ pub fn shutdown(cx: &mut SyncCommandContext<'_>, args: Args<'_>) -> CommandResul
     Ok(Reply::Multiple(Vec::new()))
 }
 
-/// `LASTSAVE`.
+/// `LASTSAVE`: the time of the last backup. Without one, as in Redis, the time at which the node started.
 pub fn lastsave(cx: &SyncCommandContext<'_>) -> Reply {
-    number(cx.shared.backups.last_taken_at_seconds())
+    number(match cx.shared.backups.last_taken_at_seconds() {
+        0 => (SystemTime::now() - cx.node.uptime()).duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        seconds => seconds,
+    })
 }
 
 /// `SAVE`.
