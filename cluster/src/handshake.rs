@@ -51,9 +51,9 @@ use crate::topology::CLUSTER_NAME_BYTES_MAX;
 use crate::wire::{Malformed, Reader, put_text};
 
 /// The oldest protocol version that this build supports.
-pub const PROTOCOL_VERSION_MIN: u16 = 3;
+pub const PROTOCOL_VERSION_MIN: u16 = 4;
 /// The newest protocol version that this build supports.
-pub const PROTOCOL_VERSION_MAX: u16 = 3;
+pub const PROTOCOL_VERSION_MAX: u16 = 4;
 /// Maximum size of one handshake message.
 pub const HANDSHAKE_BYTES_MAX: usize = 1_024;
 

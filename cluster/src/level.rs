@@ -1,6 +1,6 @@
 //! Consistency levels and quorum tracking.
 
-use crate::ring::bit;
+use crate::ring::{DatacenterLabels, bit};
 use crate::topology::REPLICATION_FACTOR_MAX;
 
 /// Maximum number of replicas of a key: the upper limit of `replication-factor`.
@@ -8,15 +8,35 @@ pub const REPLICAS_MAX: usize = REPLICATION_FACTOR_MAX as usize;
 
 /// How many replicas of a key must reply for a request to succeed.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, strum::EnumString,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::IntoStaticStr,
+    strum::EnumString,
+    strum::FromRepr,
+    strum::VariantArray,
 )]
-#[strum(serialize_all = "UPPERCASE", ascii_case_insensitive)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE", ascii_case_insensitive)]
+#[repr(u8)]
 pub enum Consistency {
-    /// Any one replica.
+    /// Any one replica in the coordinator's datacenter.
+    LocalOne,
+    /// Another name for [`Consistency::LocalOne`].
     One,
-    /// A majority of the key's replicas.
+    /// A majority of the replicas in the coordinator's datacenter.
+    LocalQuorum,
+    /// A majority of all replicas.
     Quorum,
-    /// All of the key's replicas.
+    /// A majority of the replicas in each datacenter.
+    EachQuorum,
+    /// All replicas in the coordinator's datacenter.
+    LocalAll,
+    /// All replicas.
     All,
 }
 
@@ -26,10 +46,19 @@ impl Consistency {
     #[must_use]
     pub const fn needed(self, replica_count: usize) -> usize {
         match self {
-            Consistency::One => 1,
-            Consistency::Quorum => replica_count / 2 + 1,
-            Consistency::All if replica_count == 0 => 1,
-            Consistency::All => replica_count,
+            Consistency::LocalOne | Consistency::One => 1,
+            Consistency::LocalQuorum | Consistency::Quorum | Consistency::EachQuorum => replica_count / 2 + 1,
+            Consistency::LocalAll | Consistency::All if replica_count == 0 => 1,
+            Consistency::LocalAll | Consistency::All => replica_count,
+        }
+    }
+
+    /// Which replicas take part.
+    #[must_use]
+    pub const fn scope(self) -> Scope {
+        match self {
+            Consistency::Quorum | Consistency::EachQuorum | Consistency::All => Scope::Global,
+            _ => Scope::Local,
         }
     }
 
@@ -42,23 +71,25 @@ impl Consistency {
     /// The encoding in peer messages.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
-        match self {
-            Consistency::One => 1,
-            Consistency::Quorum => 2,
-            Consistency::All => 3,
-        }
+        self as u8 + 1
     }
 
     /// Decodes a byte from a peer message. Returns `None` if it is invalid.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Consistency> {
-        match byte {
-            1 => Some(Consistency::One),
-            2 => Some(Consistency::Quorum),
-            3 => Some(Consistency::All),
-            _ => None,
-        }
+        Consistency::from_repr(byte.wrapping_sub(1))
     }
+}
+
+/// The replicas that take part in an operation. With one datacenter, there is no difference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// Those in the coordinator's datacenter. Writes are [shipped](crate::shipping) to the others.
+    Local,
+    /// Those in the coordinator's datacenter even while it is joining, when `Local` stands for all replicas.
+    Gateway,
+    /// All of them, without fallbacks.
+    Global,
 }
 
 /// Whether quorums are sloppy or strict when replicas are down.
@@ -147,7 +178,7 @@ pub enum QuorumStatus {
 /// Counts the acknowledgments from one or two sets of replicas. Each set must provide a given number of
 /// acknowledgments.
 ///
-/// Replicas are identified by their index in the key's preference list, which has at most eight entries. A
+/// Replicas are identified by their index in the key's preference list, which has at most twelve entries. A
 /// consistency level normally needs one set. During a ring transition it needs a joint quorum: one set for
 /// the old owners and one for the new owners. The two sets may overlap.
 ///
@@ -157,20 +188,37 @@ pub enum QuorumStatus {
 pub struct Quorum {
     /// Each set is a pair: a bitmask of replica indexes, and the number of acknowledgments required from
     /// those replicas.
-    sets: [(u8, u8); 2],
+    sets: [(u16, u8); 2],
+    /// If global, each set must also provide a majority in each datacenter.
+    datacenters: DatacenterLabels,
     /// Bitmask of the replicas that have acknowledged.
-    acked: u8,
+    acked: u16,
     /// Bitmask of the replicas that have failed and have not acknowledged since.
-    failed: u8,
+    failed: u16,
 }
 
 impl Quorum {
     /// Creates a quorum that requires acknowledgments from `needed` of the replicas in `mask`. If `mask` has
     /// fewer than `needed` replicas, the status is [`QuorumStatus::Lost`] from the start.
     #[must_use]
-    pub fn of(mask: u8, needed: usize) -> Quorum {
+    pub fn of(mask: u16, needed: usize) -> Quorum {
         let needed = u8::try_from(needed).unwrap_or(u8::MAX);
-        Quorum { sets: [(mask, needed), (0, 0)], acked: 0, failed: 0 }
+        Quorum {
+            sets: [(mask, needed), (0, 0)],
+            datacenters: DatacenterLabels::default(),
+            acked: 0,
+            failed: 0,
+        }
+    }
+
+    /// Creates a quorum that requires a majority of the replicas in `mask` in each of their `datacenters`.
+    #[must_use]
+    pub fn in_each(mask: u16, datacenters: DatacenterLabels) -> Quorum {
+        let needed: usize = datacenters
+            .split(mask)
+            .map(|group| Consistency::Quorum.needed(group.count_ones() as usize))
+            .sum();
+        Quorum { datacenters, ..Quorum::of(mask, needed.max(1)) }
     }
 
     /// Creates the joint quorum of `self` and `other`, with no replies yet. Neither may be a joint quorum
@@ -178,7 +226,7 @@ impl Quorum {
     #[must_use]
     pub fn joint_with(self, other: Quorum) -> Quorum {
         let ([first, _], [second, _]) = (self.sets, other.sets);
-        Quorum { sets: [first, second], acked: 0, failed: 0 }
+        Quorum { sets: [first, second], acked: 0, failed: 0, ..self }
     }
 
     /// A copy of this quorum that requires the same acknowledgments, but has no replies yet.
@@ -189,7 +237,7 @@ impl Quorum {
 
     /// A copy of this quorum in which the replicas in `mask` count as failed, even if they have acknowledged.
     #[must_use]
-    pub fn excluding(self, mask: u8) -> Quorum {
+    pub fn excluding(self, mask: u16) -> Quorum {
         Quorum { acked: self.acked & !mask, failed: self.failed | mask, ..self }
     }
 
@@ -219,7 +267,7 @@ impl Quorum {
 
     /// Bitmask of the replicas that have neither acknowledged nor failed.
     #[must_use]
-    pub fn pending_mask(&self) -> u8 {
+    pub fn pending_mask(&self) -> u16 {
         self.mask() & !(self.acked | self.failed)
     }
 
@@ -256,12 +304,19 @@ impl Quorum {
 
     /// Whether the quorum would be met if the replicas in the bitmask `additional` also acknowledged.
     #[must_use]
-    pub fn is_met_with(&self, additional: u8) -> bool {
+    pub fn is_met_with(&self, additional: u16) -> bool {
         let acked = self.acked | additional;
         self.sets.iter().all(|(mask, needed)| (mask & acked).count_ones() >= u32::from(*needed))
+            && (!self.datacenters.is_global() || self.has_local_majorities(acked))
     }
 
-    fn mask(&self) -> u8 {
+    #[cold]
+    fn has_local_majorities(&self, acked: u16) -> bool {
+        let mut groups = self.sets.iter().flat_map(|(mask, _)| self.datacenters.split(*mask));
+        groups.all(|group| 2 * (group & acked).count_ones() > group.count_ones())
+    }
+
+    fn mask(&self) -> u16 {
         self.sets.iter().fold(0, |all, (mask, _)| all | mask)
     }
 }
@@ -325,7 +380,7 @@ mod tests {
         4 7  -0 -1 -2    pending 0 no
         4 7  -0 -1 -2 -3 lost    0 no
         3 2  .           lost    0 no
-        2 3  +9          pending 0 no
+        2 3  +16         pending 0 no
     ";
 
     #[test]

@@ -24,6 +24,7 @@ pub mod pubsub;
 pub mod receipt;
 pub mod repair;
 pub mod ring;
+pub mod shipping;
 pub mod stall;
 pub mod sweep;
 pub mod time;

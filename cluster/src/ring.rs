@@ -22,6 +22,7 @@
 //! the slot's *future owners*: the nodes that own it in the next ring but not in the current one.
 
 mod coverage;
+mod datacenters;
 mod joint;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,15 +33,17 @@ use gyre_storage::{SLOTS, Slot, SlotRange};
 use crate::node::NodeId;
 
 pub use self::coverage::Coverage;
+pub(crate) use self::datacenters::GLOBAL_TAG;
+pub use self::datacenters::{Datacenter, DatacenterLabels, datacenter_tag};
 
 /// Default number of vnodes per node.
 pub const VNODES_DEFAULT: u32 = 150;
 /// Maximum number of vnodes per node.
 pub const VNODES_MAX: u32 = 4_096;
-/// Maximum length of a preference list, including the future owners during a ring transition. The limit is 8
-/// because subsets of a list, such as [`OwnerMasks`], are stored as one-byte bitmasks with one bit per
-/// replica.
-pub const PREFERENCE_LIST_LEN_MAX: usize = 8;
+/// Maximum length of a preference list, including the future owners during a ring transition. Subsets of a
+/// list, such as [`OwnerMasks`], are bitmasks with one bit per replica. Three datacenters with three replicas each
+/// leave room for three future owners.
+pub const PREFERENCE_LIST_LEN_MAX: usize = 12;
 
 /// The attributes of a member that determine its positions on the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,9 +74,9 @@ pub const fn quorum(n: usize) -> usize {
     n / 2 + 1
 }
 
-/// The bit for replica `index` in a bitmask, or 0 if `index` is 8 or more.
-pub(crate) fn bit(index: usize) -> u8 {
-    u32::try_from(index).ok().and_then(|shift| 1u8.checked_shl(shift)).unwrap_or(0)
+/// The bit for replica `index` in a bitmask, or 0 if `index` is 16 or more.
+pub(crate) fn bit(index: usize) -> u16 {
+    u32::try_from(index).ok().and_then(|shift| 1u16.checked_shl(shift)).unwrap_or(0)
 }
 
 /// An inclusive range of slots, with the preference list of its first slot.
@@ -159,6 +162,8 @@ pub struct Ring {
     spans: Vec<Span>,
     /// See [`Ring::replicas_per_slot`].
     replicas_per_slot: usize,
+    /// See [`Ring::datacenters`].
+    datacenters: Vec<Datacenter>,
 }
 
 /// The location of one preference list in `lists`, with its owner masks.
@@ -177,9 +182,9 @@ struct Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerMasks {
     /// The owners in the current ring.
-    pub old: u8,
+    pub old: u16,
     /// The owners in the next ring, or 0 if there is no transition.
-    pub new: u8,
+    pub new: u16,
 }
 
 impl Ring {
@@ -200,8 +205,16 @@ impl Ring {
         let replicas_per_slot = replication_factor.min(ids.len());
         let first_vnode_indexes = first_vnode_indexes(&vnodes);
         let (list_index, lists, spans) = (Vec::new(), Vec::new(), Vec::new());
-        let mut ring =
-            Ring { members: ids, first_vnode_indexes, vnodes, list_index, lists, spans, replicas_per_slot };
+        let mut ring = Ring {
+            members: ids,
+            first_vnode_indexes,
+            vnodes,
+            list_index,
+            lists,
+            spans,
+            replicas_per_slot,
+            datacenters: Vec::new(),
+        };
         ring.build_lists(&rack_numbers);
         ring
     }
@@ -372,7 +385,7 @@ impl Ring {
     /// Adds a preference list and returns its index.
     fn add_list(&mut self, list: &[NodeId], masks: OwnerMasks) -> u16 {
         // The conversions below cannot overflow: there are at most 2^14 lists, one per slot, each with at
-        // most 8 nodes.
+        // most 12 nodes.
         let index = u16::try_from(self.spans.len()).unwrap_or(u16::MAX);
         let start = u32::try_from(self.lists.len()).unwrap_or(u32::MAX);
         self.lists.extend(list);
@@ -409,8 +422,8 @@ impl Ring {
     }
 }
 
-/// A bitmask in which the bits of the first `count` replicas are set. A `count` above 8 is treated as 8.
-fn first_replicas_mask(count: usize) -> u8 {
+/// A bitmask in which the bits of the first `count` replicas are set. A `count` above 16 is treated as 16.
+fn first_replicas_mask(count: usize) -> u16 {
     (0..count).fold(0, |mask, index| mask | bit(index))
 }
 

@@ -19,8 +19,8 @@ mod member;
 mod plan;
 mod settings;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::Version;
 use gyre_storage::key::murmur3_128;
@@ -43,7 +43,9 @@ pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
 /// Maximum replication factor.
 pub const REPLICATION_FACTOR_MAX: u8 = 7;
 
-const FORMAT: u8 = 6;
+/// Maximum sum of the replication factors of all datacenters. A ring transition needs room for one more replica.
+pub const TOTAL_FACTOR_MAX: usize = crate::ring::PREFERENCE_LIST_LEN_MAX - 1;
+const FORMAT: u8 = 7;
 
 /// A cluster's identity, membership and ring assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,6 +141,14 @@ pub enum TopologyError {
         /// The node ID.
         id: NodeId,
     },
+    /// A member was started with another `datacenter` setting.
+    #[error(
+        "this node belongs to the datacenter {name:?}: to move it, decommission it and add it again with an empty data directory"
+    )]
+    OtherDatacenter {
+        /// The datacenter in which the node has joined.
+        name: String,
+    },
     /// The bytes are not a valid topology.
     #[error("malformed topology")]
     Malformed,
@@ -169,16 +179,23 @@ impl Topology {
             members.into_iter().map(|member| (member.id, member)).collect();
         let share = |member: &Member| OwnerShare {
             disk_id: member.disk_id,
+            datacenter: member.datacenter.clone(),
             rack: member.rack.clone(),
             vnodes: member.vnodes,
             token_source: member.id,
         };
-        let owners = members.values().filter(|member| member.vnodes > 0);
+        // Further datacenters remain in the state `Joining`, and the ring transition reports why.
+        let datacenters = BTreeSet::from_iter(members.values().map(|member| &member.datacenter));
+        let datacenters = Vec::from_iter(
+            datacenters.into_iter().take(TOTAL_FACTOR_MAX / usize::from(replication_factor.max(1))),
+        );
+        let owners =
+            members.values().filter(|member| member.vnodes > 0 && datacenters.contains(&&member.datacenter));
         let owners = owners.map(|member| (member.id, share(member))).collect();
         Topology {
             cluster_id,
             cluster_name: cluster_name.to_owned(),
-            plan: Plan::initial(Layout { replication_factor, owners }),
+            plan: Plan::initial(Layout { replication_factor, datacenter_factors: BTreeMap::new(), owners }),
             members,
             directives: Directives::default(),
             flush_versions: BTreeMap::new(),
@@ -246,7 +263,12 @@ impl Topology {
         }
         let mut changes = TopologyChanges::default();
         // The node's disk is empty, so it gets a new disk ID: the incarnation with which it is admitted.
-        self.merge_member(&Member { disk_id: member.incarnation, ..member.clone() }, &mut changes);
+        // It keeps its datacenter, and stops in `update_member` if its setting differs.
+        let datacenter = self.members.get(&id).unwrap_or(member).datacenter.clone();
+        self.merge_member(
+            &Member { disk_id: member.incarnation, datacenter, ..member.clone() },
+            &mut changes,
+        );
         changes.expiries = self.record_rejoin_with_empty_store(id, member.incarnation);
         Ok(changes)
     }
@@ -256,7 +278,7 @@ impl Topology {
     /// and disk ID never decrease.
     ///
     /// # Errors
-    /// [`TopologyError::NotAMember`], [`TopologyError::InvalidMember`].
+    /// [`TopologyError::NotAMember`], [`TopologyError::OtherDatacenter`], [`TopologyError::InvalidMember`].
     pub fn update_member(&mut self, new_entry: &Member) -> Result<TopologyChanges, TopologyError> {
         if !new_entry.is_valid() {
             return Err(TopologyError::InvalidMember { id: new_entry.id });
@@ -264,6 +286,9 @@ impl Topology {
         let Some(existing) = self.members.get(&new_entry.id) else {
             return Err(TopologyError::NotAMember { id: new_entry.id });
         };
+        if existing.datacenter != new_entry.datacenter {
+            return Err(TopologyError::OtherDatacenter { name: existing.datacenter.clone() });
+        }
         let (incarnation, disk_id) =
             (new_entry.incarnation.max(existing.incarnation), new_entry.disk_id.max(existing.disk_id));
         let is_same_process = incarnation == existing.incarnation;

@@ -5,6 +5,7 @@
 //! name. For a list element or a stream entry, it determines the element's place in the order.
 
 mod fields;
+mod increments;
 mod overlay;
 mod ranges;
 
@@ -57,15 +58,26 @@ impl End {
 const ACTOR_RANK_SHIFT: u32 = 60;
 
 /// Builds an *actor ID*, which identifies a node as the author of changes to a collection. The top four bits
-/// of the ID are `primary_rank`, and the other 60 bits are the lower bits of `writer_id`.
+/// of the ID are `primary_rank`, the next 16 are left for [`with_datacenter`], and the rest are those of `writer_id`.
 ///
 /// `writer_id` is a random number that identifies the node's writes. The node changes it on every start, and
 /// after a write with an unknown outcome. `primary_rank` is the node's position in the key's preference list
 /// (0 for the first replica). Two nodes that act as the key's primary concurrently have different ranks.
 pub fn actor(writer_id: u64, primary_rank: usize) -> u64 {
     let primary_rank = u64::try_from(primary_rank).unwrap_or(u64::MAX).min(SHARED_RANK.into());
-    writer_id << (u64::BITS - ACTOR_RANK_SHIFT) >> (u64::BITS - ACTOR_RANK_SHIFT)
-        | primary_rank << ACTOR_RANK_SHIFT
+    writer_id & ((1 << ACTOR_DATACENTER_SHIFT) - 1) | primary_rank << ACTOR_RANK_SHIFT
+}
+
+const ACTOR_DATACENTER_SHIFT: u32 = ACTOR_RANK_SHIFT - u16::BITS;
+
+/// Marks `actor` as writing in the datacenter with the nonzero `tag`, concurrently with other datacenters.
+pub fn with_datacenter(actor: u64, tag: u16) -> u64 {
+    actor | u64::from(tag) << ACTOR_DATACENTER_SHIFT
+}
+
+/// The tag from [`with_datacenter`]; `None` in a cluster with one datacenter.
+pub fn datacenter_of(actor: u64) -> Option<u16> {
+    u16::try_from(actor >> ACTOR_DATACENTER_SHIFT & 0xffff).ok().filter(|tag| *tag != 0)
 }
 
 /// The environment of a command: its inputs other than the key and the arguments.
@@ -126,7 +138,8 @@ impl KeyView {
 
     /// Converts the changes to a [`Patch`], which is replicated as a unit and stored atomically. The patch is
     /// empty if nothing changed.
-    pub fn into_patch(self) -> Patch {
+    pub fn into_patch(mut self) -> Patch {
+        self.remove_obsolete_totals();
         let (mut patch, mut watermarks) = (Patch::default(), BTreeMap::new());
         let stream_watermarks = self.stream_watermarks();
         for (id, element) in self.elements.changed() {

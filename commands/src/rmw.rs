@@ -11,7 +11,7 @@ use gyre_storage::wire::Reader;
 use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, SpillSpace, UnixMillis, Version};
 
 use crate::error::{CommandError, CommandResult};
-use crate::key_view::KeyView;
+use crate::key_view::{KeyView, datacenter_of};
 use crate::range_reply::QueryReply;
 use crate::table::find_collection_command;
 
@@ -77,7 +77,18 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
         return apply_chain(&parts, record, now, actor);
     }
     if !matches!(rmw, Rmw::Add { .. } | Rmw::Collection { .. }) {
-        return apply_single(rmw, record, now);
+        let mut effect = apply_single(rmw, record, now)?;
+        // Writing the value again would undo a concurrent write or deletion in another datacenter.
+        if matches!(rmw, Rmw::Expire { .. } | Rmw::Persist | Rmw::GetExpire { .. })
+            && datacenter_of(actor).is_some()
+            && !record.has_siblings()
+            && let Some(NewRow { cell: Cell::Register, body: NewBody::Value(..), expiry }) = effect.row
+        {
+            let mut patch = Patch::default();
+            patch.set_expiry(expiry);
+            effect.row = Some(row_from_patch(patch));
+        }
+        return Ok(effect);
     }
     let (row, mut replies) = apply_all(std::slice::from_ref(rmw), record, now, actor);
     Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_count_alert: None })
@@ -86,7 +97,7 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
 /// Like [`apply`], but within a transaction. `EXPIRE` on an integer then stores the value and the expiry in
 /// one register row, which is cheaper than a separate expiry row. Outside a transaction, such a row could
 /// reach a replica late and undo increments that were acknowledged in the meantime. The rows of a transaction
-/// never take effect after a later write.
+/// never take effect after a later write, except in another datacenter.
 pub fn apply_in_transaction(
     rmw: &Rmw<'_>,
     record: &Record,
@@ -96,6 +107,7 @@ pub fn apply_in_transaction(
     let mut effect = apply(rmw, record, now, actor)?;
     if let (&Rmw::Expire { at, .. }, Some(row @ NewRow { cell: Cell::Patch, .. })) = (rmw, &mut effect.row)
         && record.elements().is_none()
+        && datacenter_of(actor).is_none()
         && let Ok(number) = counter::current_value(record, now)
     {
         *row = NewRow::register(number.to_string().into_bytes(), record.encoding(now), Some(at), now);
@@ -122,7 +134,7 @@ fn apply_chain(
         record.add(&row.to_row(KeyRef::at_position(0, b"", 0), UNCOMMITTED));
     }
     let RmwEffect { row: second_row, reply: RmwReply::Integer(count), .. } =
-        apply_single(second, &record, now)?
+        apply(second, &record, now, actor)?
     else {
         unreachable!("an RMW that ends a chain replies with an integer")
     };

@@ -45,7 +45,8 @@ pub fn type_name(kind: Option<ElementKind>) -> &'static str {
         Some(ElementKind::Stream | ElementKind::StreamEntry) => "stream",
         Some(ElementKind::Json) => "ReJSON-RL",
         Some(ElementKind::Bloom) => "MBbloom--",
-        Some(ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch) | None => "string",
+        Some(ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch | ElementKind::Increments)
+        | None => "string",
     }
 }
 

@@ -286,8 +286,8 @@ impl<S: Default> Attempt<S> {
         let old_bytes = write_set.memory_bytes();
         let result = host.inspect(|core| {
             let version_after = &|previous| core.new_version_after(now, previous);
-            let (actor, writer_id) = (core.actor(), core.writer_id(key));
-            change(write_set, &WriteSetEnv { now: now.wall, actor, writer_id, version_after })
+            let writer_id = core.writer_id(key, self.read_level.consistency.scope());
+            change(write_set, &WriteSetEnv { now: now.wall, writer_id, version_after })
         });
         let charge = host.charge_resize(&self.state, old_bytes, write_set.memory_bytes());
         charge.map(|()| result).map_err(|error| self.exceed_limit(error)).ok()
@@ -371,7 +371,7 @@ impl<S: Default> Attempt<S> {
         if self.read_source == ReadSource::AllReplicas {
             // This read serves only to trigger read repair. It fails if a replica is down, which is harmless:
             // the commit cannot use that replica.
-            host.read_replicas(key, Level::strict(Consistency::All)).await;
+            host.read_replicas(key, Level::strict(Consistency::LocalAll)).await;
         }
         match host.read_replicas(key, self.level()).await {
             Outcome::Record(record) => self.add_to_read_set(host, key, record),

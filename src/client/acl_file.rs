@@ -23,8 +23,11 @@ use crate::worker::node::Node;
 
 /// The metadata key of the users that this node has last applied, in the format of an ACL file.
 const META_APPLIED: &str = "acl-file";
-const LEVELS: Levels =
-    Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorum_mode: QuorumMode::Strict };
+const LEVELS: Levels = Levels {
+    read: Consistency::LocalQuorum,
+    write: Consistency::LocalQuorum,
+    quorum_mode: QuorumMode::Strict,
+};
 
 /// Users by name.
 type FileUsers = BTreeMap<Vec<u8>, User>;

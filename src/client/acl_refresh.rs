@@ -38,7 +38,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The consistency level at which the users are read. It is strict, so that only the key's own replicas are
 /// read: a fallback might not have the users.
-const READ_LEVEL: Level = Level::strict(Consistency::Quorum);
+const READ_LEVEL: Level = Level::strict(Consistency::LocalQuorum);
 
 /// Installs the copy that `node` persisted before it stopped, if there is one.
 ///

@@ -152,7 +152,9 @@ fn replica_to_query(worker: &Rc<Worker>, shared: &SharedState, name: &[u8]) -> O
     if replicas.contains(&worker.node().id) {
         return None;
     }
-    worker.step(|tick| replicas.into_iter().find(|node| tick.core.live_peers().contains(node)))
+    worker.step(|tick| {
+        replicas.into_iter().find(|node| tick.core.live_peers().contains(node) && !tick.node.is_remote(*node))
+    })
 }
 
 /// Publishes a message if that is possible without waiting, and returns the number of its recipients.
@@ -207,9 +209,11 @@ fn send_one_way(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], req
 /// Sends `request` to `nodes`, and returns their responses. Nodes that do not respond are left out.
 pub async fn query_nodes(
     worker: &Rc<Worker>,
-    nodes: Vec<NodeId>,
+    mut nodes: Vec<NodeId>,
     request: &PubSubMessage<'_>,
 ) -> Vec<PubSubResponse> {
+    // Confirmations and queries do not wait for other datacenters.
+    nodes.retain(|node| matches!(request, PubSubMessage::Deliver { .. }) || !worker.node().is_remote(*node));
     let request = request.encode();
     match worker.execute(|core, shell, now, tag| core.send_rpc(shell, now, tag, nodes, request)).await {
         Outcome::RpcReplies(responses) => {

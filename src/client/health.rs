@@ -105,7 +105,9 @@ pub fn check(node: &Node) -> Health {
             .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
         startup_wait_reason: startup_wait_reason(node),
         has_left: node.has_left(node.id),
-        coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id) && !node.has_incomplete_slots(id)),
+        coverage: node
+            .local_ring()
+            .coverage(|id| is_live(id) && !node.is_disk_full(id) && !node.has_incomplete_slots(id)),
         ..HealthInputs::default()
     };
     for member in members {
@@ -142,8 +144,9 @@ impl Readiness {
             .filter(|view| node.peers.is_up(view.id))
             .map(|view| view.node_state.as_ref());
         // A cluster with full disks still serves reads, and needs its clients to delete keys.
-        let has_quorum =
-            || node.ring().coverage(|id| id == node.id || node.peers.is_up(id)).has_majority_everywhere();
+        let has_quorum = || {
+            node.local_ring().coverage(|id| id == node.id || node.peers.is_up(id)).has_majority_everywhere()
+        };
         Some(if health.state == HealthState::Failed || node.has_left(node.id) {
             health.reason
         } else if node.has_incomplete_slots(node.id) {

@@ -347,7 +347,7 @@ fn expired_keys(
 
 /// The primary of `key`: its first live replica.
 fn primary_of(worker: &Rc<Worker>, key: KeyRef<'_>) -> Option<NodeId> {
-    let (ring, local_id) = (worker.node().ring(), worker.node().id);
+    let (ring, local_id) = (worker.node().local_ring(), worker.node().id);
     worker.step(|tick| {
         let is_live = |node: &&_| **node == local_id || tick.core.live_peers().contains(*node);
         ring.replicas(key.slot()).iter().find(is_live).copied()
@@ -363,6 +363,10 @@ pub async fn expire_fields(worker: Rc<Worker>, shared: Arc<SharedState>) {
         let now = worker.now().wall;
         // A field with a very short TTL can be committed after its expiry time, so the intervals overlap.
         let since = UnixMillis(std::mem::replace(&mut checked_until, now).0.saturating_sub(FIELD_COMMIT_MS));
+        // A lagging datacenter may have extended a TTL.
+        if worker.node().control_status.load().datacenters.iter().any(|other| other.lag.as_secs() > 0) {
+            continue;
+        }
         let mut next_cursor = worker.node().store.has_seen_expiring_fields().then(|| ExpiryCursor::at(since));
         while let Some(cursor) = next_cursor.take() {
             let store = Arc::clone(&worker.node().store);

@@ -186,7 +186,7 @@ pub async fn fetch_topology(worker: Rc<Worker>) {
     let (mut asked, mut merged) = (BTreeSet::new(), BTreeSet::from([node.id]));
     let mut replies = FuturesUnordered::new();
     while !node.is_bootstrapped()
-        || !node.ring().coverage(|id| merged.contains(&id)).has_majority_everywhere()
+        || !node.local_ring().coverage(|id| merged.contains(&id)).has_majority_everywhere()
     {
         // Bootstrap or a merge may have added members.
         replies.extend(peers(node).into_iter().filter(|peer| asked.insert(*peer)).map(&fetch_from));
@@ -231,7 +231,7 @@ pub async fn has_hidden_row(worker: &Rc<Worker>, key: KeyRef<'_>, query: HiddenR
         .await;
         reply.is_some_and(|reply| !reply.is_empty())
     };
-    join_all(worker.node().ring().replicas(key.slot()).iter().map(ask)).await.contains(&true)
+    join_all(worker.node().local_ring().replicas(key.slot()).iter().map(ask)).await.contains(&true)
 }
 
 /// Like [`has_hidden_row`], for this node's store only. A store that cannot be read counts as having no such row.
@@ -256,10 +256,11 @@ pub async fn refresh_receipts(
 }
 
 /// The other members of the cluster.
+/// Other datacenters are left out: they catch up by gossip and log shipping.
 pub fn peers(node: &Node) -> Vec<NodeId> {
     let topology = node.topology.load();
     let members = topology.iter().flat_map(|topology| topology.current_members());
-    members.map(|member| member.id).filter(|id| *id != node.id).collect()
+    members.map(|member| member.id).filter(|id| *id != node.id && !node.is_remote(*id)).collect()
 }
 
 /// Sends `request` to every other member, and returns their replies. The entry is `None` for a member that is

@@ -89,6 +89,14 @@ pub struct Config {
     pub node_id: Option<NodeId>,
     /// The failure domain of this node; empty when unset.
     pub rack: String,
+    /// The name of this node's datacenter.
+    pub datacenter: String,
+    /// The memory for writes that are waiting to be shipped, for each other datacenter.
+    pub wan_queue_bytes: usize,
+    /// Whether shipped writes are compressed.
+    pub wan_compression: bool,
+    /// An artificial one-way delay on the links to other datacenters.
+    pub wan_delay_ms: u64,
     /// The host advertised to clients, for a node that clients cannot reach at its `bind` address, for
     /// example because it is behind NAT or in a container.
     pub announce_host: Option<String>,
@@ -262,6 +270,10 @@ impl Default for Config {
             replication_factor: 3,
             node_id: None,
             rack: String::new(),
+            datacenter: "dc1".into(),
+            wan_queue_bytes: gyre_cluster::shipping::QUEUE_BYTES_DEFAULT,
+            wan_compression: false,
+            wan_delay_ms: 0,
             announce_host: None,
             announce_port: None,
             announce_tls_port: None,
@@ -295,8 +307,8 @@ impl Default for Config {
             client_output_buffer_limit: OutputLimits::default(),
             timeout_seconds: 0,
             tcp_keepalive_seconds: 300,
-            read_consistency: Consistency::Quorum,
-            write_consistency: Consistency::Quorum,
+            read_consistency: Consistency::LocalQuorum,
+            write_consistency: Consistency::LocalQuorum,
             quorum_mode: QuorumMode::Sloppy,
             hint_window_seconds: 3 * 3600,
             max_hint_bytes: 256 << 20,

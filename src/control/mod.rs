@@ -158,6 +158,8 @@ fn options(node: &Node, bootstrap_options: Option<BootstrapOptions>) -> ControlO
     let config = node.config.load();
     ControlOptions {
         node: node.id,
+        datacenter: config.datacenter.clone(),
+        shipping_queue: Arc::clone(&node.shipping_queue),
         actor: node.actor.clone(),
         random_seed: rand::random(),
         request_timeout: Duration::from_millis(config.request_timeout_ms),

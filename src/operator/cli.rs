@@ -60,6 +60,12 @@ fn run_subcommand(matches: &ArgMatches, serve: Serve) -> Result<(), Box<dyn Erro
         "repair" => run_repair(matches)?,
         "compact" => status::compact::run(&client(), matches.get_flag("all"), as_json())?,
         "topology" => run_topology(matches)?,
+        "decommission" if matches.contains_id("datacenter") => {
+            change_topology(matches, &["LEAVE-DATACENTER", text("datacenter")])?;
+        }
+        "remove" if matches.contains_id("datacenter") => {
+            change_topology(matches, &["LEAVE-DATACENTER", text("datacenter"), "DEAD"])?;
+        }
         "decommission" => change_topology(matches, &["LEAVE"])?,
         "remove" => change_topology(matches, &["LEAVE", text("node"), "DEAD"])?,
         "hints" => status::hints(&client(), as_json())?,
@@ -106,6 +112,8 @@ fn config(
 fn dev_options(matches: &ArgMatches) -> dev::DevOptions {
     dev::DevOptions {
         node_count: matches.get_one("nodes").copied().unwrap_or(3),
+        datacenter_count: matches.get_one("datacenters").copied().unwrap_or(1),
+        wan_delay_ms: matches.get_one::<u8>("wan-delay").copied().unwrap_or(0).into(),
         first_port: matches.get_one("port").copied().unwrap_or(6379),
         dir: matches.get_one("dir").cloned().unwrap_or_else(|| PathBuf::from(".gyre/dev")),
         requires_tls: matches.get_flag("tls"),
@@ -144,14 +152,13 @@ fn command() -> Command {
         .subcommand(topology_command())
         .subcommand(transition_command(
             "decommission",
-            "Transfer a node's data to the other nodes, then remove the node from the cluster permanently",
-        ))
+            "Transfer a node's data to the other nodes, then remove the node from the cluster permanently").arg(option("datacenter", "NAME").help("Decommission all nodes of this datacenter instead")))
         .subcommand(
             transition_command(
                 "remove",
                 "Remove a dead node and re-replicate its data from the remaining replicas",
             )
-            .arg(Arg::new("node").value_name("NODE").required(true).help(NODE_HELP)),
+            .arg(Arg::new("node").value_name("NODE").required_unless_present("datacenter").help(NODE_HELP)).arg(option("datacenter", "NAME").conflicts_with("node").help("Declare this datacenter lost, and remove all of its nodes")),
         )
         .subcommand(query_command(
             "hints",
@@ -233,7 +240,24 @@ fn dev_command() -> Command {
             option("nodes", "N")
                 .default_value("3")
                 .value_parser(number_in(1..=DEV_NODES_MAX))
-                .help("Number of nodes"),
+                .help("Number of nodes in each datacenter"),
+        )
+        .arg(
+            option("datacenters", "N")
+                .default_value("1")
+                .value_parser(number_in(1..=3))
+                .help("Number of datacenters"),
+        )
+        .arg(
+            option("wan-delay", "DELAY")
+                .value_parser(|text: &str| {
+                    text.trim_end_matches("ms")
+                        .parse::<u8>()
+                        .ok()
+                        .filter(|ms| *ms <= 250)
+                        .ok_or("expected 0ms to 250ms")
+                })
+                .help("One-way delay between datacenters, such as 40ms"),
         )
         .arg(option("port", "PORT").default_value("6379").value_parser(number_in(1..=u16::MAX)).help(
             "Client port of the first node; each further node uses the next port. A node's \
@@ -311,7 +335,8 @@ fn topology_command() -> Command {
         "Change the cluster's replication factor, or a node's rack or share of the data",
     )
     .arg(Arg::new("parts").value_name("[NODE] NAME=VALUE").num_args(1..=3).required(true).help(
-        "Either replication-factor=N (rf=N for short), or a node's ID or address followed by vnodes=N (its \
+        "Either replication-factor=N (rf=N for short), optionally with datacenter=NAME, or \
+         a node's ID or address followed by vnodes=N (its \
          number of virtual nodes), rack=NAME or both",
     ));
     transition_command("topology", "Show or control ring transitions (rebalancing)")
@@ -356,8 +381,13 @@ fn run_topology(matches: &ArgMatches) -> Result<(), CliError> {
 fn topology_set_arguments<'a>(parts: &[&'a str]) -> Option<Vec<&'a str>> {
     let (&first, settings) = parts.split_first()?;
     if let Some((name, factor)) = first.split_once('=') {
-        let is_factor = matches!(name, "rf" | "replication-factor") && settings.is_empty();
-        return is_factor.then(|| vec!["FACTOR", factor]);
+        let datacenter = match settings {
+            [] => None,
+            [setting] => Some(setting.strip_prefix("datacenter=")?),
+            _ => return None,
+        };
+        return matches!(name, "rf" | "replication-factor")
+            .then(|| ["FACTOR", factor].into_iter().chain(datacenter).collect());
     }
     let mut args = vec!["SET", first];
     for setting in settings {

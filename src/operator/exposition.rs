@@ -17,6 +17,7 @@ use crate::client::health::{Health, HealthState};
 use crate::client::metrics::{CommandStats, Metrics};
 
 mod clock;
+mod datacenters;
 mod families;
 mod repair;
 mod store;
@@ -111,6 +112,7 @@ pub fn render(metrics: &Metrics, snapshot: &MetricsSnapshot) -> String {
     repair::add(&mut families, &snapshot.control.repair, snapshot.repair_age_seconds);
     add_expiry_sweep_metrics(&mut families, &snapshot.control.sweep);
     add_eviction_metrics(&mut families, &snapshot.control.eviction);
+    datacenters::add(&mut families, &snapshot.control.datacenters);
     tombstone_gc::add(&mut families, &snapshot.control.gc, snapshot.gc_watermark_age_seconds);
     store::add(&mut families, &snapshot.store);
     families.0.extend(prometheus::process_collector::ProcessCollector::for_self().collect());
@@ -257,19 +259,21 @@ fn histogram(command: &CommandStats) -> Metric {
 /// Adds the coordinator statistics. Each worker has its own, so they are summed over all `workers`.
 fn add_coordinator_metrics(out: &mut MetricFamilies, workers: &[Statistics]) {
     let sum = |value: fn(&Statistics) -> u64| workers.iter().map(value).sum::<u64>();
-    let levels = [(Consistency::One, "one"), (Consistency::Quorum, "quorum"), (Consistency::All, "all")];
+    let levels =
+        Vec::from_iter(Consistency::VARIANTS.iter().map(|level| (*level, level.name().to_ascii_lowercase())));
     let mut outcomes = Vec::new();
     for &class in OperationClass::VARIANTS {
-        for (level, level_name) in levels {
-            let counts = || workers.iter().map(|worker| worker.outcomes(class, level));
+        for (level, level_name) in &levels {
+            let counts = || workers.iter().map(|worker| worker.outcomes(class, *level));
             let totals: [(&str, u64); 4] = [
                 ("done", counts().map(|counts| counts.completed).sum()),
                 ("unavailable", counts().map(|counts| counts.unavailable).sum()),
                 ("timeout", counts().map(|counts| counts.timed_out).sum()),
                 ("overloaded", counts().map(|counts| counts.overloaded).sum()),
             ];
-            let labels =
-                |outcome| [("operation", class.name()), ("consistency", level_name), ("outcome", outcome)];
+            let labels = |outcome| {
+                [("operation", class.name()), ("consistency", level_name.as_str()), ("outcome", outcome)]
+            };
             outcomes.extend(totals.map(|(outcome, count)| (labels(outcome), count)));
         }
     }

@@ -16,6 +16,7 @@ use gyre_cluster::coordinator::{Statistics, TransactionTable};
 use gyre_cluster::gossip::{NodeState, PeerView, StoreHealth};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
+use gyre_cluster::shipping::ShippingQueue;
 use gyre_cluster::time::{MonoMicros, Now};
 use gyre_cluster::topology::{DatabaseRange, Endpoint, Member, MemberState, Rings, Topology, TopologyError};
 use gyre_storage::key::murmur3_128;
@@ -60,6 +61,8 @@ pub struct Node {
     pub liveness_changes: Arc<AtomicU64>,
     /// This node's unfinished transactions, including those from before the last restart.
     pub transactions: Arc<TransactionTable>,
+    /// The writes that other datacenters have yet to apply.
+    pub shipping_queue: Arc<ShippingQueue>,
     /// A random ID of this process. If the other end of a connection has this node's ID, the instance ID
     /// shows whether the node has dialed itself, or has reached a second process with the same node ID.
     pub instance: u128,
@@ -185,6 +188,7 @@ impl Node {
         Ok(Node {
             id,
             transactions: Arc::new(transactions),
+            shipping_queue: Arc::new(ShippingQueue::new(config.wan_queue_bytes, config.wan_compression)),
             identity,
             actor: Actor::new(rand::random()),
             writer_id: Arc::new(AtomicU64::new(rand::random())),
@@ -235,6 +239,21 @@ impl Node {
     /// The current ring.
     pub fn ring(&self) -> Arc<Ring> {
         Arc::clone(&self.rings.load().current)
+    }
+
+    /// The current ring of this node's datacenter.
+    pub fn local_ring(&self) -> Arc<Ring> {
+        Arc::clone(self.rings.load().current.local(&self.config.load().datacenter))
+    }
+
+    /// Whether `id` is in another datacenter, for which local commands must not wait.
+    pub fn is_remote(&self, id: NodeId) -> bool {
+        let (topology, config) = (self.topology.load(), self.config.load());
+        topology
+            .iter()
+            .filter_map(|topology| topology.members.get(&id))
+            .any(|member| member.datacenter != config.datacenter)
+            && !self.local_ring().contains(id)
     }
 
     /// The epoch in which request routing last changed; 0 before the cluster has bootstrapped.
@@ -372,6 +391,7 @@ impl Node {
             ),
             rack: Some(config.rack.clone()).filter(|rack| !rack.is_empty()),
             vnodes: u32::try_from(config.vnodes).unwrap_or(u32::MAX),
+            datacenter: config.datacenter.clone(),
             build: env!("CARGO_PKG_VERSION").into(),
         }
     }

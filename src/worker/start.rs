@@ -31,6 +31,8 @@ const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(3);
 /// How long a node keeps serving its peers after it has announced its shutdown, so that no request is on its way
 /// when the links close.
 const ANNOUNCEMENT_GRACE: Duration = Duration::from_millis(100);
+/// How long a stopping node waits for other datacenters to receive its last writes.
+const SHIPPING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `mailbox_receiver` is the
 /// receiving end of the worker's mailbox. `on_start` is called once the worker has been created, and may
@@ -85,6 +87,9 @@ async fn run(
         writer_id,
         liveness_change_count: Arc::clone(&node.liveness_changes),
         transactions,
+        datacenter: config.datacenter.clone(),
+        shipping_queue: Arc::clone(&node.shipping_queue),
+        is_shipper: index == 1,
         worker_index: u16::try_from(index).expect("the number of workers is limited"),
         ..CoordinatorConfig::new(node.id, node.actor.current())
     };
@@ -167,6 +172,9 @@ async fn stop(worker: &Rc<Worker>) {
     wait_until_idle(worker, started_at + STOP_TIMEOUT, || !node.is_drained()).await;
     if worker.index > 0 && worker.step(|tick| tick.shell.outboxes.is_any_connected()) {
         tokio::time::sleep(ANNOUNCEMENT_GRACE).await;
+    }
+    if worker.index == 1 {
+        wait_until_idle(worker, Instant::now() + SHIPPING_TIMEOUT, || !node.shipping_queue.is_empty()).await;
     }
     // `Worker::operations_in_flight` includes the operations that peers have forwarded to this node. These
     // must finish too, because clients of those peers are waiting for the results.

@@ -16,6 +16,7 @@ mod codec;
 mod delta;
 mod element;
 mod id;
+mod increments;
 mod indexes;
 mod loader;
 mod page;
@@ -45,6 +46,7 @@ pub(crate) use codec::{put_element_row, read_element_row};
 pub use delta::DeltaCursor;
 pub use element::{Element, ScoreIndex, encode_score};
 pub use id::{ElementId, ElementKind};
+pub use increments::Increment;
 pub(crate) use loader::ElementLoader;
 pub(crate) use page::{Page, PageId, PageSink, PageSource};
 pub use page::{with_cached_pages, with_page_reads, with_scan_limit};
@@ -145,7 +147,12 @@ impl Elements {
         if id.kind == ElementKind::Metadata {
             return self.put_watermark(id, version, content);
         }
-        let new_element = content.and_then(|content| Element::from_row(id, version, content));
+        if id.kind == ElementKind::Increments {
+            return self.put_increments(id, version, content);
+        }
+        let new_element = content
+            .and_then(|content| Element::from_row(id, version, content))
+            .map(|element| self.with_current_sum(element));
         self.replace_if(id, version, new_element, |existing_version| existing_version < version)
     }
 
@@ -325,6 +332,9 @@ impl Elements {
             self.watermarks.iter_from(0).filter(|watermark| watermark.version > base).cloned().collect();
         filtered.expiry_override = self.expiry_override.filter(|(version, _)| *version > base);
         (filtered.version_lower_bound, filtered.newest_version) = (base, self.newest_version);
+        self.iter(ElementKind::Increments, 0)
+            .filter(|total| total.version <= base)
+            .for_each(|total| filtered.recompute_sum(total));
         filtered
     }
 
@@ -353,7 +363,7 @@ impl Elements {
             );
             omitted_counts.get_mut(ElementKind::Chunk as usize).into_iter().for_each(|count| *count -= 1);
         }
-        for id in ids {
+        for id in ids.flat_map(|id| self.increment_ids(id).into_iter().chain([id])) {
             match self.get(id) {
                 Some(element) if projection.put(id, element.version, Some(&element.content)) => {
                     if let Some(count) = omitted_counts.get_mut(id.kind as usize) {

@@ -49,10 +49,10 @@ pub use changes::{KeyChange, KeyChanges};
 pub use disk_space::DiskStats;
 pub use elements::{
     BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, DeltaCursor, Element,
-    ElementId, ElementKind, ElementScan, Elements, FieldAttributes, LIST_MIDDLE, ListSide, ObservedWrites,
-    PENDING_MS_BITS, PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList, PendingListId, RANK_SHIFT,
-    SHARED_RANK, ScoreIndex, Sorter, StreamTrim, WriteOrigin, encode_score, outer_position,
-    with_cached_pages, with_page_reads, with_scan_limit,
+    ElementId, ElementKind, ElementScan, Elements, FieldAttributes, Increment, LIST_MIDDLE, ListSide,
+    ObservedWrites, PENDING_MS_BITS, PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList,
+    PendingListId, RANK_SHIFT, SHARED_RANK, ScoreIndex, Sorter, StreamTrim, WriteOrigin, encode_score,
+    outer_position, with_cached_pages, with_page_reads, with_scan_limit,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;

@@ -498,6 +498,7 @@ pub(super) fn member(id: NodeId, index: usize, incarnation: u64) -> Member {
         peer_addr: address(index),
         rack: None,
         vnodes: VNODES_DEFAULT,
+        datacenter: String::new(),
         build: String::new(),
     }
 }

@@ -22,6 +22,7 @@ use crate::paxos::ProposalStatus;
 use crate::repair::RepairMode;
 use crate::repair::{REPAIR_INTERVAL_DEFAULT, REPAIR_RATE_DEFAULT, RepairError, RepairStatus, TransferStats};
 use crate::ring::Ring;
+use crate::shipping::{QueueStatus, ShippingQueue};
 use crate::sweep::{SWEEP_INTERVAL_DEFAULT, SweepStatus};
 use crate::time::{MonoMicros, Now};
 use crate::tombstone_gc::member_expiry::ExpiryVote;
@@ -35,6 +36,10 @@ use crate::transition::{BlockedReason, REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEF
 pub struct ControlOptions {
     /// This node.
     pub node: NodeId,
+    /// This node's datacenter.
+    pub datacenter: String,
+    /// The queue of the node's coordinators.
+    pub shipping_queue: Arc<ShippingQueue>,
     /// The actor ID for this process's counter and sibling cells. It changes on every start.
     pub actor: Actor,
     /// Seed of the random number generator that chooses the peers to gossip with.
@@ -329,6 +334,8 @@ pub struct ControlStatus {
     /// The status of hint replay, with one entry for each peer that this node holds hints for.
     pub hints: Vec<HintTargetStatus>,
     pub repair: RepairStatus,
+    /// The replication to each other datacenter.
+    pub datacenters: Vec<DatacenterStatus>,
     pub gc: GcStatus,
     pub sweep: SweepStatus,
     pub eviction: EvictionStatus,
@@ -344,4 +351,15 @@ impl ControlStatus {
         let index = self.peers.binary_search_by_key(&peer, |view| view.id).ok()?;
         self.peers.get(index)
     }
+}
+
+/// The state of the replication between this node and another datacenter.
+#[derive(Clone, Debug)]
+pub struct DatacenterStatus {
+    /// The other datacenter.
+    pub name: String,
+    /// For how long writes may have been missing: those in the queue, or those of a gap that is still open.
+    pub lag: Duration,
+    /// This node's queue.
+    pub queue: QueueStatus,
 }

@@ -17,6 +17,7 @@
 mod api;
 mod bootstrap;
 mod clocks;
+mod datacenters;
 mod eviction;
 mod gc;
 mod job;
@@ -38,7 +39,8 @@ use std::time::Duration;
 use gyre_storage::{Hlc, KeyRef, StorageError, Store};
 
 pub use api::{
-    ControlContext, ControlEffect, ControlEvent, ControlInput, ControlOptions, ControlSettings, ControlStatus,
+    ControlContext, ControlEffect, ControlEvent, ControlInput, ControlOptions, ControlSettings,
+    ControlStatus, DatacenterStatus,
 };
 use bootstrap::BootstrapState;
 pub use bootstrap::SeedEvent;
@@ -112,6 +114,7 @@ pub struct Control {
     hint_targets: HintTargetSet,
     repair: Repair,
     pacer: Pacer,
+    datacenters: datacenters::Datacenters,
     /// Results of anti-entropy jobs, each with the time at which it will be handled. Handling is delayed to
     /// leave CPU time for clients.
     throttled_results: Vec<(MonoMicros, JobResult)>,
@@ -196,6 +199,7 @@ impl Control {
                 now,
             ),
             pacer: Pacer::default(),
+            datacenters: datacenters::Datacenters::default(),
             throttled_results: Vec::new(),
             sweeper: Sweeper::new(context.settings.sweep_interval, clock.skew_ms_max(), now),
             evictor: Evictor::default(),
@@ -265,6 +269,7 @@ impl Control {
                 Task::CompareClocks => self.compare_and_probe_clocks(context),
                 Task::Gossip => self.run_gossip(context),
                 Task::Hints => self.replay_hints(context),
+                Task::Datacenters => self.check_datacenters(context),
                 Task::Repair => self.run_repair(context),
                 Task::ReleaseRepairResults => self.release_throttled_results(context),
                 Task::Sweep => self.run_sweeper(context),
@@ -301,6 +306,7 @@ impl Control {
             peers: self.peer_views.clone(),
             hints: self.hints.status(now, &self.store.hint_stats()),
             repair: self.repair.status(now.mono),
+            datacenters: self.datacenters.statuses.clone(),
             gc: self.gc.as_ref().map(|gc| gc.status().clone()).unwrap_or_default(),
             sweep: self.sweeper.status(),
             eviction: self.evictor.status(),
@@ -337,6 +343,7 @@ impl Control {
         self.hints.set_ring(ring);
         self.pass_ring_to_repair(context);
         self.repair.set_expired_members(self.expired_members.clone());
+        self.on_datacenters_changed(context, &topology);
         self.topology = Some(topology);
         self.bootstrap = None;
         self.join_next_paxos_instance();
@@ -400,6 +407,12 @@ impl Control {
             JobResult::HintsRead(..) | JobResult::HintsDeleted(..) | JobResult::HintsExpired(..) => {
                 self.on_hint_job_done(context, job_result);
             }
+            JobResult::RepairStepDone(work_id, Ok(ref output))
+                if let Some(release_at) = self.remote_repair_delay(context, work_id, output) =>
+            {
+                self.throttled_results.push((release_at, job_result));
+                self.timers.schedule(Task::ReleaseRepairResults, release_at);
+            }
             JobResult::RepairStepDone(..)
             | JobResult::RepairMarksLoaded(..)
             | JobResult::VerifiedTimesSaved(..) => {
@@ -430,6 +443,9 @@ impl Control {
         self.sweeper.set_interval(context.settings.sweep_interval);
         if !self.clock.is_trusted() {
             // Expiry depends on the time, so wait until the clock has been checked against the peers' clocks.
+            return now + CLOCK_POLL_INTERVAL;
+        }
+        if self.must_postpone_expiry(context) {
             return now + CLOCK_POLL_INTERVAL;
         }
         let request = self.sweeper.step(context.now);

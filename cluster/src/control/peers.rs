@@ -33,7 +33,12 @@ impl Control {
     /// The slot's primary: its first available replica. Only the primary performs work that every replica
     /// would otherwise duplicate, such as evicting keys or deleting expired collections.
     pub(super) fn primary_of(&self, slot: Slot) -> Option<NodeId> {
-        self.ring.replicas(slot).iter().copied().find(|&id| id == self.options.node || self.is_available(id))
+        self.ring
+            .local(&self.options.datacenter)
+            .replicas(slot)
+            .iter()
+            .copied()
+            .find(|&id| id == self.options.node || self.is_available(id))
     }
 
     /// Whether `peer` is alive: either this node has a link to the peer and does not consider it down, or
@@ -56,6 +61,7 @@ impl Control {
     /// Handles the opening or closing of the link to `peer`.
     pub(super) fn on_link_changed(&mut self, context: &ControlContext, peer: NodeId, is_linked: bool) {
         self.peers.entry(peer).or_default().is_linked = is_linked;
+        self.on_possible_gap(context);
         if is_linked {
             // Send this node's state to the peer now, instead of in a later gossip round. If this node has
             // just restarted, the peer may still consider it down, because this node announced its shutdown
@@ -92,7 +98,7 @@ impl Control {
         } else {
             self.hints.peer_down(context.now.mono, peer);
         }
-        let can_repair = self.can_repair_with(peer);
+        let can_repair = self.can_repair_with(peer) && !self.datacenters.postpones_repair_with(peer);
         self.with_repair(context, |repair, now, _, core_effects| {
             if can_repair { repair.peer_up(peer) } else { repair.peer_down(now, peer, core_effects) }
         });
@@ -206,6 +212,7 @@ impl Control {
         down_cause: Option<gossip::DownCause>,
     ) {
         self.peers.entry(peer).or_default().is_down = down_cause.is_some();
+        self.on_possible_gap(context);
         self.effects.push(ControlEffect::PeerLiveness { peer, down_cause });
         self.on_peer_changed(context, peer);
     }
@@ -225,6 +232,7 @@ impl Control {
             retention_floor: self.known_retention_floor(),
             expiry_votes: self.downtimes.votes().to_vec(),
             progress: self.transition.progress(),
+            shipping: self.datacenters.announced,
         })
     }
 }

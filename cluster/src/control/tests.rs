@@ -53,6 +53,8 @@ fn context(now_ms: u64, settings: ControlSettings) -> ControlContext {
 
 fn options(id: u64) -> ControlOptions {
     ControlOptions {
+        datacenter: String::new(),
+        shipping_queue: Arc::default(),
         node: NodeId(id),
         actor: Actor::new(id),
         random_seed: id,
@@ -74,6 +76,7 @@ fn topology() -> Topology {
         peer_addr: endpoint(id),
         rack: None,
         vnodes: 8,
+        datacenter: String::new(),
         build: String::new(),
     };
     Topology::bootstrap(1, "test", 2, [1, 2].map(member))

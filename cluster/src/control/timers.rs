@@ -27,6 +27,7 @@ pub(super) enum Task {
     Hints,
     /// Anti-entropy.
     Repair,
+    Datacenters,
     /// Anti-entropy is throttled by delaying the results of its storage jobs. This task delivers those
     /// results once the delay has passed.
     ReleaseRepairResults,

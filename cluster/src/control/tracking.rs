@@ -88,6 +88,8 @@ impl Control {
             .topology
             .iter()
             .flat_map(|topology| topology.current_members())
+            // Writes from other datacenters are reported by the local replicas that apply them.
+            .filter(|member| !self.datacenters.remote_nodes.contains(&member.id))
             .map(|member| member.id)
             .collect();
         let is_polled =

@@ -39,7 +39,7 @@ impl Coordinator {
         mut condition: CasCondition,
         row: &Row<'_>,
     ) {
-        let replicas = self.env.ring.replicas(row.key.slot());
+        let replicas = self.env.global_ring.replicas(row.key.slot());
         let primary_index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
         let is_two_phase = condition.mode == CasMode::Prepare;
         // A primary that resends a CAS has already released its own lock on the key, so waiting for the lock

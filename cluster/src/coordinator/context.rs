@@ -19,11 +19,12 @@ use crate::actor::Actor;
 use crate::clock::HybridClock;
 use crate::gossip::StoreHealth;
 use crate::latency::LatencyEstimator;
-use crate::level::{Level, Quorum};
+use crate::level::{Level, Quorum, Scope};
 use crate::message::{Message, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
-use crate::ring::{Ring, bit};
+use crate::ring::{GLOBAL_TAG, Ring, bit, datacenter_tag};
+use crate::shipping::ShippingQueue;
 use crate::time::{MonoMicros, Now};
 
 /// The settings of a coordinator.
@@ -31,6 +32,12 @@ use crate::time::{MonoMicros, Now};
 pub struct CoordinatorConfig {
     /// This node.
     pub node: NodeId,
+    /// This node's datacenter.
+    pub datacenter: String,
+    /// The writes that other datacenters have yet to apply. Shared by the node's workers.
+    pub shipping_queue: Arc<ShippingQueue>,
+    /// Whether this worker sends those writes. Exactly one does, which keeps them in order.
+    pub is_shipper: bool,
     /// The index of the worker that owns this coordinator.
     pub worker_index: u16,
     /// Identifies the current run of this node (not an OS PID). It must differ after every start, so that a
@@ -88,6 +95,9 @@ impl CoordinatorConfig {
     pub fn new(node: NodeId, actor: u64) -> CoordinatorConfig {
         CoordinatorConfig {
             node,
+            datacenter: String::new(),
+            shipping_queue: Arc::default(),
+            is_shipper: false,
             worker_index: 0,
             process_id: actor,
             actor: Actor::new(actor),
@@ -108,7 +118,10 @@ impl CoordinatorConfig {
 pub(crate) struct CoordinatorState {
     pub(crate) config: CoordinatorConfig,
     pub(crate) clock: Arc<HybridClock>,
+    /// It covers [this datacenter](Ring::local).
     pub(crate) ring: Arc<Ring>,
+    /// The routing ring of all datacenters.
+    pub(crate) global_ring: Arc<Ring>,
     /// The epoch in which `ring` took effect for routing requests.
     pub(crate) epoch: u64,
     /// A peer's request is rejected if the peer routed it using the ring of an epoch before `fence_epoch`.
@@ -154,9 +167,10 @@ impl CoordinatorState {
     ) -> CoordinatorState {
         let mut env = CoordinatorState {
             timers: Timers::new(config.request_timeout, config.scan_timeout),
+            ring: Arc::clone(ring.local(&config.datacenter)),
+            global_ring: ring,
             config,
             clock,
-            ring,
             epoch: 0,
             fence_epoch: 0,
             former_ring: None,
@@ -176,6 +190,33 @@ impl CoordinatorState {
         env
     }
 
+    /// Sets the global ring and the local one, and returns the previous global ring.
+    pub(crate) fn replace_ring(&mut self, global_ring: Arc<Ring>) -> Arc<Ring> {
+        self.ring = Arc::clone(global_ring.local(&self.config.datacenter));
+        std::mem::replace(&mut self.global_ring, global_ring)
+    }
+
+    pub(crate) fn ring_for(&self, scope: Scope) -> &Arc<Ring> {
+        match scope {
+            Scope::Local => &self.ring,
+            Scope::Gateway => {
+                let own =
+                    self.global_ring.datacenters().iter().find(|own| own.name == self.config.datacenter);
+                own.map_or(&self.ring, |own| &own.ring)
+            }
+            Scope::Global => &self.global_ring,
+        }
+    }
+
+    pub(crate) fn has_datacenters(&self) -> bool {
+        !self.global_ring.datacenters().is_empty()
+    }
+
+    /// Whether `node` is an owner that takes no part in local operations.
+    pub(crate) fn is_remote(&self, node: NodeId) -> bool {
+        self.has_datacenters() && !self.ring.contains(node) && self.global_ring.contains(node)
+    }
+
     /// The reason, if any, why an operation that needs a `quorum` of `replicas` cannot start now.
     pub(crate) fn admission_error(&self, replicas: &Replicas, quorum: Quorum) -> Option<Failure> {
         if !self.clock.is_trusted() {
@@ -187,13 +228,22 @@ impl CoordinatorState {
     /// The [writer ID](CoordinatorConfig::writer_id) to use for the keys in `slot`. The ID includes this
     /// node's position in a list that consists of the slot's replicas and then the slot's fallbacks, so two
     /// nodes that both act as primary use different IDs.
-    pub(crate) fn writer_id(&self, slot: Slot) -> u64 {
-        let (this_node, replicas) = (self.config.node, self.ring.replicas(slot));
+    pub(crate) fn writer_id(&self, slot: Slot, scope: Scope) -> u64 {
+        let (this_node, replicas) = (self.config.node, self.global_ring.replicas(slot));
         let fallback_position =
-            || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == this_node)?);
+            || Some(replicas.len() + self.global_ring.fallbacks(slot).position(|node| node == this_node)?);
         let position = replicas.iter().position(|node| *node == this_node).or_else(fallback_position);
         let base_id = self.config.writer_id.load(Ordering::Relaxed) ^ self.outage_salt(slot);
-        gyre_commands::actor(base_id, position.unwrap_or(usize::MAX))
+        let actor = gyre_commands::actor(base_id, position.unwrap_or(usize::MAX));
+        if self.has_datacenters() {
+            let is_local = self.ring_for(scope).datacenters().is_empty();
+            gyre_commands::with_datacenter(
+                actor,
+                if is_local { datacenter_tag(&self.config.datacenter) } else { GLOBAL_TAG },
+            )
+        } else {
+            actor
+        }
     }
 
     /// A salt for the writer ID: zero while a majority of the replicas of `slot` is alive, and otherwise a
@@ -298,7 +348,7 @@ impl<'a> Context<'a> {
     }
 
     /// Sends a request to the `replicas` in `mask`. Returns the mask of those to which it could be sent.
-    pub(crate) fn send_to_replicas(&mut self, replicas: &Replicas, mask: u8, message: &Message<'_>) -> u8 {
+    pub(crate) fn send_to_replicas(&mut self, replicas: &Replicas, mask: u16, message: &Message<'_>) -> u16 {
         let recipients = replicas.iter().filter(|&(index, _)| mask & bit(index) != 0);
         recipients.filter(|&(_, node)| self.send(node, message)).fold(0, |sent, (index, _)| sent | bit(index))
     }

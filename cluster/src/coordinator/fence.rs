@@ -49,7 +49,7 @@ impl Coordinator {
     /// Installs a new ring. `ring_epoch` is the epoch in which that ring took effect for routing requests.
     /// Operations in flight keep their replicas.
     pub fn set_ring(&mut self, ring: Arc<Ring>, ring_epoch: u64) {
-        let former_ring = std::mem::replace(&mut self.env.ring, ring);
+        let former_ring = self.env.replace_ring(ring);
         self.env.update_live();
         if ring_epoch > self.env.epoch {
             self.env.former_ring = Some(former_ring);

@@ -23,7 +23,7 @@ use super::context::Context;
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::rmw_buf::NO_KEY;
 use super::shell::{CompletionTag, Shell, Tag};
-use crate::level::{Consistency, Level};
+use crate::level::{Consistency, Level, Scope};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -173,6 +173,16 @@ impl FlushOp {
         cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
         let (databases, version, request) =
             (self.databases, self.flush_version, cx.op.request(PHASE_STORE_VERSION));
+        // A local level does not wait for other datacenters. Gossip informs the nodes that miss this message.
+        for &node in cx
+            .env
+            .peers
+            .live
+            .iter()
+            .filter(|node| self.level.scope() == Scope::Local && cx.env.is_remote(**node))
+        {
+            cx.shell.send(node, &Message::Flush { request, databases, version });
+        }
         for (node, progress) in &mut self.members {
             let is_sent = if cx.is_self(*node) {
                 cx.shell.set_flush_version(CompletionTag::Op(request), databases, version);
@@ -195,10 +205,14 @@ impl Operation for FlushOp {
         if !cx.env.clock.is_trusted() {
             return Action::fail(Failure::ClockUnverified);
         }
-        let ring = cx.env.ring.clone();
+        let ring = cx.env.ring_for(self.level.scope()).clone();
         let replicas_per_slot = ring.replicas_per_slot();
         self.replicas_per_slot = replicas_per_slot;
-        let tolerated_failures = replicas_per_slot.saturating_sub(self.level.needed(replicas_per_slot));
+        let spare_replicas = |count: usize| count.saturating_sub(self.level.needed(count));
+        let local_rings = ring.datacenters().iter().filter(|_| self.level == Consistency::EachQuorum);
+        let tolerated_failures = local_rings
+            .map(|local| spare_replicas(local.ring.replicas_per_slot()))
+            .fold(spare_replicas(replicas_per_slot), usize::min);
         self.members_needed = ring.members().len().saturating_sub(tolerated_failures).max(1);
         let live_members = ring.members().iter().filter(|&&member| cx.env.is_alive(member)).count();
         if live_members < self.members_needed {

@@ -92,7 +92,7 @@ impl ForwardOp {
         // requires a compare-and-set, which is used only at QUORUM or above and while a majority of the
         // replicas is alive.
         let may_fail_over = retained_rmw.as_ref().is_some_and(|(rmw, _)| rmw.may_fail_over())
-            && levels.read.min(levels.write) >= Consistency::Quorum
+            && levels.read.min(levels.write) >= Consistency::LocalQuorum
             && replicas.has_live_majority();
         ForwardOp {
             primary,

@@ -21,7 +21,7 @@ use super::Coordinator;
 use super::context::CoordinatorState;
 use super::replicas::Replicas;
 use crate::gossip::HintTargetSet;
-use crate::level::QuorumMode;
+use crate::level::{QuorumMode, Scope};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -89,7 +89,7 @@ impl CoordinatorState {
     /// For a read of `key`, marks which of `replicas` are stale, and adds their hint holders to `replicas`.
     pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorum_mode: QuorumMode) {
         let hint_holders = &self.peers.hint_holders;
-        if hint_holders.is_empty() || quorum_mode == QuorumMode::Strict {
+        if hint_holders.is_empty() || quorum_mode == QuorumMode::Strict || replicas.is_global() {
             return;
         }
         for node in self.ring.fallbacks(key.slot()).take(FALLBACKS_MAX) {
@@ -117,7 +117,9 @@ impl Coordinator {
         let absent_members = env.ring.members().iter().filter(|&&member| !env.accepts_writes(member));
         !env.peers.hint_holders.is_empty()
             && 2 * absent_members.count() < env.ring.replicas_per_slot()
-            && keys.any(|key| env.has_stale_replica(&env.replicas(key, quorum_mode), key, quorum_mode))
+            && keys.any(|key| {
+                env.has_stale_replica(&env.replicas(key, Scope::Local, quorum_mode), key, quorum_mode)
+            })
     }
 
     /// Records the targets for which `hint_holder`, which may be this node, holds hints.

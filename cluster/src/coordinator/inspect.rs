@@ -7,7 +7,7 @@ use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::shell::{ReadMode, Shell, Tag};
-use crate::level::{Consistency, QuorumMode};
+use crate::level::{Consistency, QuorumMode, Scope};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome, ReplicaState};
@@ -46,7 +46,7 @@ impl Operation for InspectOp {
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request, level) = (cx.key, cx.op.request(0), Consistency::One.into());
         // Ask only the key's own replicas and no fallbacks, but include the replicas whose disks are full.
-        let replicas = cx.env.replicas(key, QuorumMode::Strict).with_disk_full_owners();
+        let replicas = cx.env.replicas(key, Scope::Global, QuorumMode::Strict).with_disk_full_owners();
         for (index, node) in replicas.iter() {
             let state = if cx.is_self(node) {
                 cx.read_local(0, ReadMode::Record, level).map(ReplicaState::Record)

@@ -50,6 +50,7 @@ mod count;
 mod fence;
 mod flush;
 mod forward;
+mod gateway;
 mod hint_holders;
 mod hot_keys;
 mod inspect;
@@ -69,6 +70,7 @@ mod rpc;
 mod scan;
 mod serve;
 mod shell;
+mod ship;
 mod statistics;
 mod timers;
 mod transaction;
@@ -115,6 +117,9 @@ pub struct Coordinator {
     routing: RoutingEpochs,
     hot_keys: HotKeys,
     ledger: Ledger,
+    gateway: gateway::Gateway,
+    /// When this worker last looked for writes to ship.
+    shipped_at: MonoMicros,
 }
 
 impl Coordinator {
@@ -128,6 +133,8 @@ impl Coordinator {
             routing: RoutingEpochs::default(),
             hot_keys: HotKeys::default(),
             ledger: Ledger::default(),
+            gateway: gateway::Gateway::default(),
+            shipped_at: MonoMicros::default(),
         }
     }
 
@@ -186,6 +193,10 @@ impl Coordinator {
             }
             Message::InProgress { request } => return self.extend_deadline(request, now.mono),
             Message::RoutingEpoch { epoch } => return self.record_peer_epoch(link, epoch),
+            // The gateway routes by its own ring, so the epoch of the sender does not matter.
+            Message::Ship { request, bytes } => {
+                return self.serve_shipment(shell, now, (link, request), bytes);
+            }
             peer_request if self.is_fenced(link) => return self.reject_fenced(shell, link, &peer_request),
             peer_request => return self.serve(shell, now, from, link, peer_request),
         };
@@ -360,6 +371,8 @@ impl Coordinator {
         self.check_links(shell, now);
         self.tick_transactions(shell, now);
         self.announce_epoch(shell, now.mono);
+        self.ship_batches(shell, now);
+        self.advance_gateway(shell, now);
     }
 
     /// Removes the next timer that is due, and returns its operation and its kind. Skips the timers of
@@ -394,6 +407,8 @@ impl Coordinator {
             env.next_check(),
             env.transaction_state.next_deadline(),
             self.next_announcement(),
+            self.next_shipment(),
+            self.gateway.next_deadline(),
         ]
         .into_iter()
         .flatten()

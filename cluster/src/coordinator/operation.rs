@@ -19,7 +19,7 @@ use super::read::{DeltaExchangeOp, ReadRound};
 use super::replay::ReplayOp;
 use super::restore::RestoreOp;
 use super::rmw::{CasRecoveryOp, JoinedOp, RmwOp};
-use super::rpc::RpcOp;
+use super::rpc::{RpcOp, ShipOp};
 use super::scan::ScanOp;
 use super::shell::{LinkId, OpId, Shell, Tag};
 use super::statistics::OperationClass;
@@ -179,6 +179,8 @@ pub(crate) enum Origin {
     Peer { link: LinkId, request: RequestId },
     /// Work that this node has started on its own. The outcome is not reported to anyone.
     Background,
+    /// The [gateway](super::gateway), which applies the writes of other datacenters.
+    Gateway,
 }
 
 impl Origin {
@@ -193,6 +195,10 @@ impl Origin {
 /// has, and an unboxed `ReadRound` would double the size of the enum. Writes are not boxed, to avoid an
 /// allocation for every `SET`.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "boxing would add an allocation to the most frequent operations"
+)]
 pub(crate) enum AnyOperation {
     Read(Box<ReadRound>),
     DeltaExchange(Box<DeltaExchangeOp>),
@@ -213,6 +219,7 @@ pub(crate) enum AnyOperation {
     Replay(Box<ReplayOp>),
     Restore(Box<RestoreOp>),
     Rpc(Box<RpcOp>),
+    Ship(ShipOp),
 }
 
 impl AnyOperation {
@@ -248,6 +255,7 @@ impl AnyOperation {
             AnyOperation::Replay(replay) => &mut **replay,
             AnyOperation::Restore(restore) => &mut **restore,
             AnyOperation::Rpc(rpc) => &mut **rpc,
+            AnyOperation::Ship(ship) => ship,
         }
     }
 }
@@ -495,6 +503,7 @@ impl Coordinator {
                 shell.respond(link, &forward::reply_message(request, outcome, receipt));
             }
             Origin::Background => {}
+            Origin::Gateway => self.gateway.on_outcome(outcome),
         }
     }
 }

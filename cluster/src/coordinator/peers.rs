@@ -43,6 +43,8 @@ pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A link check that is late by more than this indicates that this worker was paused.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// A link to another datacenter may be silent for this much longer than a local one.
+const WAN_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
 /// After a start or a long pause, a worker may need this long to learn which peers are alive, because it must
 /// first open its links and hear from the failure detector.
@@ -130,7 +132,7 @@ impl CoordinatorState {
         let returned_peers = self.peers.live.iter().filter(|peer| !previously_live.contains(peer));
         // If no peer was alive before, this node was probably the unreachable one, so it may have missed
         // writes too.
-        let local = previously_live.is_empty().then_some(&self.config.node);
+        let local = previously_live.iter().all(|peer| self.is_remote(*peer)).then_some(&self.config.node);
         returned_peers.chain(local).for_each(|&node| self.peers.hint_holders.record_return(node));
         self.peers.are_all_writable = self.ring.members().iter().all(|&member| self.accepts_writes(member));
     }
@@ -183,7 +185,7 @@ impl CoordinatorState {
         levels: Levels,
         now: MonoMicros,
     ) -> Option<Failure> {
-        if !replicas.has_fallbacks() || levels.read.min(levels.write) < Consistency::Quorum {
+        if !replicas.has_fallbacks() || levels.read.min(levels.write) < Consistency::LocalQuorum {
             return None;
         }
         let (majority, live_owners) = (replicas.quorum(Consistency::Quorum), replicas.live_owners());
@@ -301,7 +303,8 @@ impl Coordinator {
         let monitored_since = env.peers.monitored_since;
         let stall = |&peer: &NodeId| {
             let since = shell.stalled_since(peer, now.mono)?;
-            Some((peer, now.mono.since(since.max(monitored_since))))
+            let allowance = if env.is_remote(peer) { WAN_ROUND_TRIP_MAX } else { Duration::ZERO };
+            Some((peer, now.mono.since(since.max(monitored_since)).saturating_sub(allowance)))
         };
         let stalls: Vec<(NodeId, Duration)> = env.peers.linked.iter().filter_map(stall).collect();
         let (timed_out_after, unresponsive_after) =

@@ -106,7 +106,8 @@ impl Coordinator {
     }
 
     fn rmw_at_quorum(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rmw: &Rmw<'_>) {
-        let (read, write, quorum_mode) = (Consistency::Quorum, Consistency::Quorum, QuorumMode::Strict);
+        let (read, write, quorum_mode) =
+            (Consistency::LocalQuorum, Consistency::LocalQuorum, QuorumMode::Strict);
         let levels = Levels { read, write, quorum_mode };
         let origin = Origin::Client { tag, class: OperationClass::Admin, level: write };
         self.route_rmw(shell, now, origin, key, (rmw, levels), PreviousAttempt::None);
@@ -216,10 +217,10 @@ impl CoordinatorState {
     ) -> Option<Replicas> {
         let replicas = self.try_replicas_as_primary(key, rmw, levels);
         let Some(former_ring) = self.former_ring.take_if(|_| replicas.is_none()) else { return replicas };
-        let ring = std::mem::replace(&mut self.ring, former_ring);
+        let ring = self.replace_ring(former_ring);
         let are_all_writable = std::mem::replace(&mut self.peers.are_all_writable, false);
         let replicas = self.try_replicas_as_primary(key, rmw, levels);
-        self.former_ring = Some(std::mem::replace(&mut self.ring, ring));
+        self.former_ring = Some(self.replace_ring(ring));
         self.peers.are_all_writable = are_all_writable;
         replicas
     }
@@ -235,7 +236,7 @@ impl CoordinatorState {
             replicas = replicas.with_disk_full_owners();
         }
         if replicas.index_of(local).is_none() {
-            let is_strict = levels.quorum_mode == QuorumMode::Strict;
+            let is_strict = levels.quorum_mode == QuorumMode::Strict || replicas.is_global();
             if is_strict || !self.accepts_writes(local) || !self.ring.contains(local) {
                 return None;
             }

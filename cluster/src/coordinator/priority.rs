@@ -29,6 +29,7 @@ use super::Coordinator;
 use super::context::{Context, CoordinatorState};
 use crate::message::Message;
 use crate::node::NodeId;
+use crate::ring::Ring;
 use crate::time::MonoMicros;
 
 /// Once an operation has [failed](Priority::failure_count) this many times, its claim also delays the replies
@@ -53,6 +54,12 @@ const fn pause_id(key_hash: u64) -> u64 {
 /// keys that hash to `key_hash`.
 pub(super) const fn backpressure_id(key_hash: u64) -> u64 {
     key_hash ^ 1
+}
+
+/// The ID that an operation on the global ring claims in place of `key_hash`. Shipped writes do not yield to it, because
+/// the operation cannot succeed before they have arrived.
+const fn global_id(key_hash: u64) -> u64 {
+    key_hash ^ 4
 }
 
 /// An operation's rank, and the nodes on which the operation has claimed priority.
@@ -86,9 +93,24 @@ impl Priority {
         for (node, key_hash) in keys {
             keys_by_node.entry(node).or_default().push(key_hash);
         }
-        if self.failure_count >= FAILURES_BEFORE_BACKPRESSURE {
-            let ids: BTreeSet<u64> = keys_by_node.values().flatten().copied().map(backpressure_id).collect();
-            for &node in cx.env.peers.live.iter().chain([&cx.env.config.node]) {
+        let ids = (self.failure_count >= FAILURES_BEFORE_BACKPRESSURE)
+            .then(|| BTreeSet::from_iter(keys_by_node.values().flatten().copied().map(backpressure_id)));
+        let has_replicas =
+            |ring: &Ring| keys_by_node.iter().all(|(node, keys)| keys.is_empty() || ring.contains(*node));
+        let is_global = cx.env.has_datacenters()
+            && !cx.env.global_ring.datacenters().iter().any(|local| has_replicas(&local.ring));
+        if is_global {
+            keys_by_node.values_mut().flatten().for_each(|id| *id = global_id(*id));
+        }
+        if let Some(ids) = ids {
+            for &node in cx
+                .env
+                .peers
+                .live
+                .iter()
+                .filter(|peer| is_global || !cx.env.is_remote(**peer))
+                .chain([&cx.env.config.node])
+            {
                 let claimed_ids = keys_by_node.entry(node).or_default();
                 claimed_ids.splice(..0, self.pause_ids.iter().copied());
                 claimed_ids.extend(&ids);
@@ -150,7 +172,7 @@ impl Coordinator {
     #[inline]
     pub fn is_write_paused(&self, now: MonoMicros, key_hashes: impl FnOnce() -> Vec<u64>) -> bool {
         let youngest = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
-        let is_claimed = |id| self.env.must_yield(self.env.timers.expired_until(now), id, youngest);
+        let is_claimed = |id| self.env.is_claimed(self.env.timers.expired_until(now), id, youngest);
         is_claimed(ANY_PAUSE_ID)
             && key_hashes().into_iter().any(|hash| is_claimed(FULL_PAUSE_ID) || is_claimed(pause_id(hash)))
     }
@@ -180,6 +202,16 @@ impl CoordinatorState {
     /// Whether an operation with `rank` must yield, because an older operation on a live node has claimed
     /// priority on the keys that hash to `key_hash`.
     pub(super) fn must_yield(&self, now: MonoMicros, key_hash: u64, rank: Version) -> bool {
+        self.is_claimed(now, key_hash, rank) || self.is_claimed_globally(now, key_hash, rank)
+    }
+
+    /// Like [`CoordinatorState::must_yield`], but only for operations on the global ring.
+    pub(super) fn is_claimed_globally(&self, now: MonoMicros, key_hash: u64, rank: Version) -> bool {
+        self.has_datacenters() && self.is_claimed(now, global_id(key_hash), rank)
+    }
+
+    /// Like [`CoordinatorState::must_yield`], but only for local operations.
+    pub(super) fn is_claimed(&self, now: MonoMicros, key_hash: u64, rank: Version) -> bool {
         self.config.transactions.has_older_claim(key_hash, rank, now, |node| self.is_alive(node))
     }
 }

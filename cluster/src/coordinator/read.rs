@@ -47,6 +47,9 @@ use crate::outcome::{Failure, Outcome};
 use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
+/// Nodes spread their reads by starting at one of this many positions of a preference list.
+const START_POSITIONS: u64 = 8;
+
 impl Coordinator {
     /// Reads the newest record of `key`, or the part of it that `mode` selects. On success, the outcome is
     /// [`Outcome::Record`].
@@ -62,7 +65,7 @@ impl Coordinator {
         self.hot_keys.sample(now.mono, key, false);
         let level @ Level { consistency, quorum_mode } = level.into();
         let origin = Origin::Client { tag, class: OperationClass::Read, level: consistency };
-        let replicas = self.env.replicas(key, quorum_mode);
+        let replicas = self.env.replicas(key, consistency.scope(), quorum_mode);
         let quorum = replicas.quorum(consistency);
         let mut replicas = replicas.for_read_or_delete(quorum);
         if let Some(failure) = self.admission_error(&replicas, quorum) {
@@ -144,9 +147,9 @@ pub(crate) struct ReadRound {
     pub(crate) started_at: MonoMicros,
     /// The bit mask of the replicas that were contacted after the initial requests, because other replicas
     /// were slow or had failed.
-    contacted_late: u8,
+    contacted_late: u16,
     /// For a [read after a failover](fenced), the bit mask of the replicas that may have missed the fence.
-    unfenced_mask: Option<u8>,
+    unfenced_mask: Option<u16>,
     digest_retries: DigestRetries,
     /// Whether [digest retries](digest_retry) have failed, so that the records must be fetched.
     pub(crate) has_found_divergence: bool,
@@ -156,7 +159,7 @@ pub(crate) struct ReadRound {
     pub(crate) can_narrow: bool,
     /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
     /// 0 if there is no such replica. Because it was read last, that replica needs no [second read](recheck).
-    last_read_mask: u8,
+    last_read_mask: u16,
     /// The result of merging the records of the first read, kept while some replicas are [read
     /// again](recheck).
     first_merge: Option<Record>,
@@ -223,8 +226,8 @@ impl ReadRound {
         // A coordinator that is not a replica uses its actor ID to choose which replica to contact first.
         // Different coordinators thus choose different replicas, which spreads the reads of a hot key over
         // all replicas.
-        let default_start = usize::try_from(cx.env.config.actor.current() % PREFERENCE_LIST_LEN_MAX as u64)
-            .unwrap_or_default();
+        let default_start =
+            usize::try_from(cx.env.config.actor.current() % START_POSITIONS).unwrap_or_default();
         // A fallback that may act as primary includes its own store in the read. It validates transactions
         // against its own record, so read repair must reach that record.
         let start = match local_index {
@@ -548,7 +551,7 @@ impl ReadRound {
     }
 
     /// Treats the replicas in `mask` as if they had not been contacted.
-    fn discard_replies(&mut self, mask: u8) {
+    fn discard_replies(&mut self, mask: u16) {
         for index in (0..self.replicas.len()).filter(|&index| mask & bit(index) != 0) {
             self.set_reply(index, ReplicaReply::NotContacted);
         }
@@ -564,7 +567,7 @@ impl ReadRound {
     }
 
     /// The mask of the replicas whose replies satisfy `predicate`.
-    fn mask(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> u8 {
+    fn mask(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> u16 {
         let replies = self.replies.iter().take(self.replicas.len()).enumerate();
         replies.filter(|(_, reply)| predicate(reply)).fold(0, |mask, (index, _)| mask | bit(index))
     }

@@ -6,7 +6,7 @@ use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::shell::{ReadMode, Shell, Tag};
-use crate::level::{Consistency, QuorumMode};
+use crate::level::{Consistency, QuorumMode, Scope};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -56,8 +56,11 @@ impl ReplayOp {
         let (key, request) = (cx.key, cx.op.request(SEND_ROUND));
         // For a large collection, a replica sends only the elements that `target` may have missed. A fallback
         // deletes its rows after the handoff, so it must send all of them.
-        let is_replica =
-            cx.env.replicas(key, QuorumMode::Strict).owner_index_of(cx.env.config.node).is_some();
+        let is_replica = cx
+            .env
+            .replicas(key, Scope::Local, QuorumMode::Strict)
+            .owner_index_of(cx.env.config.node)
+            .is_some();
         let is_large = record.bytes() > cx.env.config.large_record_bytes;
         let record =
             record.retain_elements_since(if is_replica && is_large { self.missed_since } else { Hlc::ZERO });

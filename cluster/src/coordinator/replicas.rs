@@ -3,11 +3,11 @@
 use gyre_storage::{KeyRef, Slot};
 
 use super::context::CoordinatorState;
-use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
+use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus, Scope};
 use crate::message::{HintTargets, Levels};
 use crate::node::NodeId;
 use crate::outcome::Failure;
-use crate::ring::{OwnerMasks, PREFERENCE_LIST_LEN_MAX, bit};
+use crate::ring::{DatacenterLabels, OwnerMasks, PREFERENCE_LIST_LEN_MAX, bit};
 use crate::rmw::Rmw;
 
 /// A snapshot of one key's preference list, taken when the operation starts. Later changes of the ring or of
@@ -19,7 +19,7 @@ use crate::rmw::Rmw;
 /// is no fallback, the position has no contact. An owner that is not its position's contact is *absent*. A
 /// reply is matched to its position through the contact, and a [`Quorum`] counts positions.
 ///
-/// The `u8` fields other than `len` are bit masks with one bit per position. These masks are normally zero
+/// The `u16` fields are bit masks with one bit per position. These masks are normally zero
 /// while all replicas are alive. During a ring transition, the list begins with the key's replicas in the
 /// current ring, followed by those that the next ring adds.
 ///
@@ -32,19 +32,20 @@ pub(crate) struct Replicas {
     owners: [NodeId; PREFERENCE_LIST_LEN_MAX],
     len: u8,
     /// Positions whose owner is absent, so that this operation sends it nothing.
-    absent: u8,
+    absent: u16,
     /// Positions whose contact is a fallback.
-    fallbacks: u8,
+    fallbacks: u16,
     /// Positions whose owner is absent only because its disk is full.
-    disk_full_owners: u8,
+    disk_full_owners: u16,
     /// For a read: positions whose owner is *stale*, which means that it is back after being down and may
     /// still lack rows ([`super::hint_holders`]).
-    stale: u8,
+    stale: u16,
     /// For a read: positions whose contact may hold hints for a stale owner.
-    hint_holders: u8,
+    hint_holders: u16,
     /// The positions of the key's replicas in the current ring (`old`) and, during a ring transition, in the
     /// next ring (`new`). A request needs a quorum of each set.
     quorum_masks: OwnerMasks,
+    datacenters: DatacenterLabels,
 }
 
 /// A placeholder that is not the ID of any node.
@@ -67,7 +68,13 @@ impl Replicas {
             stale,
             hint_holders,
             quorum_masks,
+            datacenters: DatacenterLabels::default(),
         }
+    }
+
+    /// Whether the replicas are in several datacenters.
+    pub(crate) fn is_global(&self) -> bool {
+        self.datacenters.is_global()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -118,7 +125,7 @@ impl Replicas {
         indexes: impl Iterator<Item = usize> + Clone,
     ) -> impl Iterator<Item = usize> + Clone {
         let (fallbacks, stale, extra_hint_holders) = (self.fallbacks, self.stale, self.extra_hint_holders());
-        let indexes_in = move |mask: u8| indexes.clone().filter(move |&index| mask & bit(index) != 0);
+        let indexes_in = move |mask: u16| indexes.clone().filter(move |&index| mask & bit(index) != 0);
         indexes_in(!(fallbacks | stale))
             .chain(indexes_in(extra_hint_holders))
             .chain(indexes_in(stale))
@@ -160,7 +167,7 @@ impl Replicas {
         self.stale_or_fallbacks() != 0
     }
 
-    fn stale_or_fallbacks(&self) -> u8 {
+    fn stale_or_fallbacks(&self) -> u16 {
         self.stale | self.fallbacks
     }
 
@@ -171,7 +178,7 @@ impl Replicas {
 
     /// The positions of the hint holders that were appended to the preference list. They are marked in
     /// `fallbacks`, although they do not replace any owner.
-    fn extra_hint_holders(&self) -> u8 {
+    fn extra_hint_holders(&self) -> u16 {
         self.fallbacks & !self.absent
     }
 
@@ -179,7 +186,7 @@ impl Replicas {
     /// may lack writes that other nodes have acknowledged, so its reply counts only once every live owner and
     /// every hint holder has replied. No reply is needed from the contacts in the mask `without_rows`, which
     /// are known to have no rows to contribute.
-    pub(crate) fn countable_replies(&self, replied: u8, without_rows: u8) -> u8 {
+    pub(crate) fn countable_replies(&self, replied: u16, without_rows: u16) -> u16 {
         let required = self.live_owners() | self.hint_holders;
         if required & !(replied | without_rows) == 0 { replied } else { replied & !self.stale_or_fallbacks() }
     }
@@ -240,12 +247,12 @@ impl Replicas {
     /// disks do not count. If they did, a write could be acknowledged by fallbacks alone while the owners are
     /// alive, and a reader could not know whether to contact the fallbacks, which have the new rows, or the
     /// owners, which have the older ones.
-    fn countable_contacts(&self) -> u8 {
+    fn countable_contacts(&self) -> u16 {
         self.all_positions() & !(self.absent & !(self.fallbacks & !self.disk_full_owners))
     }
 
     /// The mask of the positions whose owner is alive and is the position's contact.
-    pub(crate) fn live_owners(&self) -> u8 {
+    pub(crate) fn live_owners(&self) -> u16 {
         self.all_positions() & !(self.absent | self.fallbacks)
     }
 
@@ -260,11 +267,11 @@ impl Replicas {
     }
 
     /// The mask of the positions with a live contact, either the owner or a fallback.
-    pub(crate) fn live_contacts(&self) -> u8 {
+    pub(crate) fn live_contacts(&self) -> u16 {
         self.all_positions() & (!self.absent | self.fallbacks)
     }
 
-    fn all_positions(&self) -> u8 {
+    fn all_positions(&self) -> u16 {
         bit(self.len()).wrapping_sub(1)
     }
 
@@ -277,7 +284,10 @@ impl Replicas {
 
     /// The quorum that `level` requires.
     pub(crate) fn quorum(&self, level: Consistency) -> Quorum {
-        let quorum_of = |mask: u8| Quorum::of(mask, level.needed(mask.count_ones() as usize));
+        let quorum_of = |mask: u16| match level {
+            Consistency::EachQuorum => Quorum::in_each(mask, self.datacenters),
+            _ => Quorum::of(mask, level.needed(mask.count_ones() as usize)),
+        };
         let OwnerMasks { old, new } = self.quorum_masks;
         if new == 0 { quorum_of(old) } else { quorum_of(old).joint_with(quorum_of(new)) }
     }
@@ -377,9 +387,13 @@ impl Replicas {
 
 impl CoordinatorState {
     /// The replica set of `key`. Walks the ring for fallbacks only if a replica is down.
-    pub(crate) fn replicas(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Replicas {
-        let mut replicas = self.replicas_of_slot(key.slot());
-        if replicas.has_absent_owners() && quorum_mode == QuorumMode::Sloppy {
+    pub(crate) fn replicas(&self, key: KeyRef<'_>, scope: Scope, quorum_mode: QuorumMode) -> Replicas {
+        let mut replicas = self.replicas_in(scope, key.slot());
+        if replicas.has_absent_owners()
+            && quorum_mode == QuorumMode::Sloppy
+            && !replicas.is_global()
+            && self.ring.datacenters().is_empty()
+        {
             self.add_fallbacks(&mut replicas, key.slot());
         }
         replicas
@@ -387,18 +401,26 @@ impl CoordinatorState {
 
     /// The replica set of `key` for `rmw`, and the quorum that it needs.
     pub(crate) fn rmw_replicas(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> (Replicas, Quorum) {
-        let replicas = self.replicas(key, levels.quorum_mode);
+        let replicas = self.replicas(key, levels.scope(), levels.quorum_mode);
         let quorum = replicas.quorum(levels.read.max(levels.write));
         // `needs_space` inspects every command, so call it only if an owner's disk is full.
         let may_use_full_owners = replicas.disk_full_owners != 0 && !rmw.needs_space();
         (if may_use_full_owners { replicas.for_read_or_delete(quorum) } else { replicas }, quorum)
     }
 
-    /// The replica set of `slot`, with the replicas that accept no writes marked as absent.
-    #[inline]
+    /// The local replica set of `slot`.
     pub(crate) fn replicas_of_slot(&self, slot: Slot) -> Replicas {
-        let mut replicas = Replicas::of(self.ring.replicas(slot), self.ring.owner_masks(slot));
-        if !self.peers.are_all_writable {
+        self.replicas_in(Scope::Local, slot)
+    }
+
+    /// The replica set of `slot` within `scope`, with the replicas that accept no writes marked as absent.
+    #[inline]
+    pub(crate) fn replicas_in(&self, scope: Scope, slot: Slot) -> Replicas {
+        let ring = self.ring_for(scope);
+        let list = ring.replicas(slot);
+        let mut replicas = Replicas::of(list, ring.owner_masks(slot));
+        replicas.datacenters = ring.labels(list);
+        if !self.peers.are_all_writable || replicas.is_global() {
             for (index, node) in replicas.iter().filter(|&(_, node)| !self.accepts_writes(node)) {
                 // If a node is alive but accepts no writes, its disk is full.
                 replicas.mark_absent(index, self.is_alive(node));

@@ -10,7 +10,7 @@ use super::context::Context;
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::read::send_repair;
 use super::shell::{Shell, Tag};
-use crate::level::{Consistency, QuorumMode};
+use crate::level::{Consistency, QuorumMode, Scope};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::time::Now;
@@ -43,7 +43,7 @@ impl RestoreOp {
 
 impl Operation for RestoreOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        let replicas = cx.env.replicas(cx.key, QuorumMode::Strict);
+        let replicas = cx.env.replicas(cx.key, Scope::Global, QuorumMode::Strict);
         if let Some(failure) = cx.env.admission_error(&replicas, replicas.quorum(Consistency::All)) {
             return Action::fail(failure);
         }

@@ -24,6 +24,7 @@
 
 mod cas_primary;
 mod events;
+mod expired;
 mod failover;
 mod group;
 mod locking;
@@ -84,6 +85,8 @@ enum RmwPhase {
     AwaitingRecovery(Arc<InDoubtVote>),
     /// Writing the row without a CAS, at the write level. Contains the reply to send once that level is met.
     Writing(RmwReply),
+    /// Writing the tombstone of an [expired key](expired).
+    DeletingExpired,
     /// The reply has been sent, and the operation continues in the background. It still waits for the local
     /// commit and, unless `skips_acks` is set, for the remaining acknowledgments. `skips_acks` is set once
     /// the deadline has passed, or if there are no acknowledgments to wait for.
@@ -282,7 +285,7 @@ impl RmwOp {
         };
         // The new row must be newer than every row of the record. If it is not, retry after a quorum read,
         // with a new version.
-        if record.newest_version() >= self.version {
+        if record.newest_version() >= self.version || self.expiry_tombstone(cx, record).is_some() {
             return self.start_quorum_read(cx);
         }
         let Some(acceptors) = self.acceptors_for(row.cell, acceptors) else {
@@ -318,13 +321,15 @@ impl RmwOp {
     fn compute_effect(&mut self, cx: &Context<'_>, record: &Record) -> Result<RmwEffect, RmwError> {
         let (now, config) = (cx.now.wall, &cx.env.config);
         let actor = match self.rmw {
-            RmwBuf::Collection(_) => cx.env.writer_id(cx.key.slot()),
+            RmwBuf::Collection(_) | RmwBuf::Other(_) => cx.env.writer_id(cx.key.slot(), self.levels.scope()),
             // With a CAS, the writer ID (`CoordinatorConfig::writer_id`) identifies this node's counter cell
             // in place of the actor ID, because the writer ID changes after a CAS whose outcome is unknown.
             // The row of that CAS may be stored only on other replicas, and the next increment must not
             // overwrite it. Add 2 to the writer ID, because transactions already use the writer ID plus 1 for
             // their counter cell.
-            RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
+            RmwBuf::Add(_) if self.acceptors.is_some() => {
+                cx.env.writer_id(cx.key.slot(), self.levels.scope()).wrapping_add(2)
+            }
             _ => config.actor.current(),
         };
         let effect = if self.group.is_empty() {
@@ -429,6 +434,9 @@ impl RmwOp {
             cx.shell.report_siblings(cx.key, sibling_count_alert);
         }
         let Some(row) = effect.row else { return Action::Finish(Outcome::RmwDone(effect.reply)) };
+        if let Some(version) = self.expiry_tombstone(cx, record) {
+            return self.delete_expired(cx, version);
+        }
         if self.acceptors.is_some() {
             self.newest_read_version = Some(record.newest_version());
             if self.is_abstaining {
@@ -509,6 +517,7 @@ impl RmwOp {
                     Some(Ok(record)) => self.on_quorum_read(cx, &record),
                 }
             }
+            (RmwPhase::DeletingExpired, _) => self.advance_deletion(cx),
             (RmwPhase::Writing(reply), Some(write)) => match write.status() {
                 QuorumStatus::Pending => Action::Wait,
                 QuorumStatus::Lost => write.failure_action(),

@@ -9,7 +9,7 @@ use super::context::Context;
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::rmw_buf::NO_KEY;
 use super::shell::{Shell, Tag};
-use crate::level::{Consistency, QuorumMode};
+use crate::level::{Consistency, QuorumMode, Scope};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
@@ -61,7 +61,7 @@ impl Coordinator {
         if self.env.peers.are_all_writable {
             return self.replicas_of(key).first().copied();
         }
-        self.env.replicas(key, quorum_mode).primary_candidates().next()
+        self.env.replicas(key, Scope::Local, quorum_mode).primary_candidates().next()
     }
 
     /// This node's ID.
@@ -94,18 +94,14 @@ impl Coordinator {
     pub fn is_warming_up<'k>(&self, now: Now, mut keys: impl Iterator<Item = KeyRef<'k>>) -> bool {
         !self.is_clock_trusted()
             || !self.env.is_liveness_known(now.mono)
-                && keys.any(|key| !self.env.replicas(key, QuorumMode::Strict).has_live_majority())
-    }
-
-    /// This node's current [actor ID](super::CoordinatorConfig::actor).
-    pub fn actor(&self) -> u64 {
-        self.env.config.actor.current()
+                && keys
+                    .any(|key| !self.env.replicas(key, Scope::Local, QuorumMode::Strict).has_live_majority())
     }
 
     /// The [writer ID](super::CoordinatorConfig::writer_id) that identifies this node as the author of the
     /// list elements and increments that it writes to `key`.
-    pub fn writer_id(&self, key: KeyRef<'_>) -> u64 {
-        self.env.writer_id(key.slot())
+    pub fn writer_id(&self, key: KeyRef<'_>, scope: Scope) -> u64 {
+        self.env.writer_id(key.slot(), scope)
     }
 }
 
@@ -156,5 +152,47 @@ impl Operation for RpcOp {
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         self.awaited_nodes.clear();
         self.advance()
+    }
+}
+
+/// One attempt to deliver a batch of [shipped writes](crate::shipping) to a gateway.
+#[derive(Debug)]
+pub(crate) struct ShipOp {
+    gateway: NodeId,
+    attempt: u64,
+    bytes: Vec<u8>,
+    is_delivered: bool,
+}
+
+impl ShipOp {
+    pub(super) fn new(gateway: NodeId, attempt: u64, bytes: Vec<u8>) -> ShipOp {
+        ShipOp { gateway, attempt, bytes, is_delivered: false }
+    }
+}
+
+impl Operation for ShipOp {
+    fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
+        let (request, bytes) = (cx.op.request(0), &std::mem::take(&mut self.bytes));
+        if cx.send(self.gateway, &Message::Ship { request, bytes }) { Action::Wait } else { Action::Remove }
+    }
+
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
+        if response.from != self.gateway {
+            return Action::Wait;
+        }
+        if matches!(response.body, ResponseBody::Conflict) {
+            cx.env.record_shipping_gap(cx.now);
+        }
+        self.is_delivered = matches!(response.body, ResponseBody::Applied | ResponseBody::Conflict);
+        Action::Remove
+    }
+
+    fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
+        Action::Remove
+    }
+
+    fn clean_up(&mut self, cx: &mut Context<'_>) {
+        cx.env.config.shipping_queue.finish(self.attempt, self.is_delivered, cx.now.mono);
     }
 }

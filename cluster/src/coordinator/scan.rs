@@ -127,14 +127,14 @@ impl ScanOp {
             });
         }
         let slot = Slot::try_from(self.cursor >> SLOT_SHIFT).unwrap_or(SLOTS - 1);
-        let replicas = cx.env.replicas_of_slot(slot).current_owners_only();
+        let replicas = cx.env.replicas_in(self.level.scope(), slot).current_owners_only();
         self.quorum = replicas.quorum(self.level);
         self.replicas = replicas.for_read_or_delete(self.quorum);
         if let Some(failure) = self.replicas.availability_error(self.quorum) {
             return Action::fail(failure);
         }
         let keys_max = u32::try_from(self.keys_max - found_count).unwrap_or(u32::MAX);
-        let end = range_end(&cx.env.ring, slot).min(self.end);
+        let end = range_end(cx.env.ring_for(self.level.scope()), slot).min(self.end);
         self.range = ScanRange { from: self.cursor, end, keys_max, ..self.range };
         self.round = self.round.wrapping_add(1);
         self.pages = self.replicas.iter().map(|_| PageState::NotRequested).collect();
@@ -179,7 +179,7 @@ impl ScanOp {
     }
 
     /// The mask of the replicas whose pages satisfy the given predicate.
-    fn mask(&self, matching: fn(&PageState) -> bool) -> u8 {
+    fn mask(&self, matching: fn(&PageState) -> bool) -> u16 {
         let matching = self.pages.iter().enumerate().filter(|(_, page)| matching(page));
         matching.fold(0, |mask, (index, _)| mask | bit(index))
     }

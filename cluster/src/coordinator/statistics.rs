@@ -48,7 +48,7 @@ pub struct OutcomeCounts {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
     /// Indexed by operation class, and then by consistency level.
-    outcomes: [[OutcomeCounts; 3]; 4],
+    outcomes: [[OutcomeCounts; Consistency::All as usize + 1]; 4],
     /// The peers that are connected, but that requests currently skip because the connection has stalled.
     /// Sorted by node ID.
     pub unresponsive_peers: Vec<NodeId>,

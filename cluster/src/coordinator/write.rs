@@ -67,7 +67,7 @@ impl Coordinator {
             self.report_without_receipt(shell, origin, Outcome::Rejected(error));
             return None;
         }
-        let replicas = self.env.replicas(key, quorum_mode);
+        let replicas = self.env.replicas(key, level.scope(), quorum_mode);
         let quorum = replicas.quorum(level);
         let replicas = if value.is_none() { replicas.for_read_or_delete(quorum) } else { replicas };
         if let Some(failure) = self.admission_error(&replicas, quorum) {
@@ -238,8 +238,10 @@ pub(crate) struct WriteRound {
     /// have acknowledged it. The value is this node's position.
     pub(crate) required_local_index: Option<usize>,
     /// The mask of the replicas that rejected the row because their disks are full.
-    disk_full_mask: u8,
+    disk_full_mask: u16,
     superseded_by: SupersededBy,
+    /// Whether the row is also on its way to other datacenters.
+    is_shipped: bool,
 }
 
 /// The kind of write that may have superseded a row, as reported by the replicas that stored it.
@@ -262,6 +264,7 @@ impl WriteRound {
             version,
             required_local_index: None,
             disk_full_mask: 0,
+            is_shipped: false,
             superseded_by: SupersededBy::Nothing,
         }
     }
@@ -269,11 +272,12 @@ impl WriteRound {
     /// Sends `row` to every contact, together with the hints that the contact must store for replicas that
     /// are down or have a full disk.
     pub(crate) fn send(&mut self, cx: &mut Context<'_>, row: &Row<'_>) {
-        self.send_to(cx, row, u8::MAX);
+        self.is_shipped = cx.ship_row(&self.replicas, row);
+        self.send_to(cx, row, u16::MAX);
     }
 
     /// Like [`send`](WriteRound::send), but only to the positions in `mask`.
-    pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, mask: u8) {
+    pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, mask: u16) {
         let (replicas, round_number) = (self.replicas, self.round_number);
         for (index, node) in replicas.iter().filter(|(index, _)| mask & bit(*index) != 0) {
             let is_sent = if replicas.has_absent_owners() {
@@ -392,6 +396,7 @@ impl WriteRound {
         // counter or sibling cell, and the local store then writes it later, once space is free. The outcome
         // of that write is therefore unknown.
         if self.required_local_index.is_none()
+            && !self.is_shipped
             && self.disk_full_mask.count_ones() as usize == self.replicas.len()
         {
             return Action::fail(Failure::DiskFull { needed, with_space: 0 });

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::entry::{GossipEntries, GossipEntry};
 use super::hint_targets::HintTargetSet;
 use crate::codec::{List, decode, encode};
+use crate::shipping::ShippingState;
 use crate::tombstone_gc::member_expiry::{ExpiryVote, VOTES_MAX};
 use crate::topology::Topology;
 use crate::transition::TransitionProgress;
@@ -25,6 +26,7 @@ mod kind {
     pub(super) const IS_INCOMPLETE: u8 = 13;
     pub(super) const HINT_TARGETS: u8 = 14;
     pub(super) const PROGRESS: u8 = 15;
+    pub(super) const SHIPPING: u8 = 16;
 }
 
 type ExpiryVotes = List<ExpiryVote, VOTES_MAX>;
@@ -102,11 +104,13 @@ pub struct NodeState {
     pub expiry_votes: Vec<ExpiryVote>,
     /// The node's progress in the current ring transition.
     pub progress: TransitionProgress,
+    /// The state of the node's log shipping.
+    pub shipping: ShippingState,
 }
 
 impl NodeState {
     /// The encoded entry values, sorted by kind.
-    pub(super) fn encode_values(&self) -> [(u8, Vec<u8>); 9] {
+    pub(super) fn encode_values(&self) -> [(u8, Vec<u8>); 10] {
         let expiry_votes: ExpiryVotes = self.expiry_votes.iter().copied().take(VOTES_MAX).collect();
         [
             (kind::IS_STOPPING, encode(&self.is_stopping)),
@@ -118,6 +122,7 @@ impl NodeState {
             (kind::IS_INCOMPLETE, encode(&self.is_incomplete)),
             (kind::HINT_TARGETS, encode(&self.hint_targets)),
             (kind::PROGRESS, encode(&self.progress)),
+            (kind::SHIPPING, encode(&self.shipping)),
         ]
     }
 
@@ -136,6 +141,7 @@ impl NodeState {
             expiry_votes: read(entries, kind::EXPIRY_VOTES)
                 .map_or_else(Vec::new, |votes: ExpiryVotes| votes.0),
             progress: read(entries, kind::PROGRESS)?,
+            shipping: read(entries, kind::SHIPPING).unwrap_or_default(),
         })
     }
 }
@@ -191,6 +197,7 @@ pub(super) fn validate(entry: &GossipEntry) -> Result<(), Malformed> {
         kind::EXPIRY_VOTES => decode::<ExpiryVotes>(&entry.value).map(drop),
         kind::IS_INCOMPLETE => decode::<bool>(&entry.value).map(drop),
         kind::HINT_TARGETS => decode::<HintTargetSet>(&entry.value).map(drop),
+        kind::SHIPPING => decode::<ShippingState>(&entry.value).map(drop),
         kind::PROGRESS => decode::<TransitionProgress>(&entry.value).map(drop),
         _ => Ok(()),
     }

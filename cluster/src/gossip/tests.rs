@@ -29,6 +29,7 @@ fn topology(ids: impl IntoIterator<Item = u64>) -> Topology {
         peer_addr: Endpoint::new("host", 2),
         rack: None,
         vnodes: VNODES_DEFAULT,
+        datacenter: String::new(),
         build: String::new(),
     });
     Topology::bootstrap(7, "test", 3, members)
@@ -46,6 +47,7 @@ fn liveness(gossip: &Gossip, raw_id: u64) -> Liveness {
 
 fn node_state(raw_id: u64) -> NodeState {
     NodeState {
+        shipping: crate::shipping::ShippingState::default(),
         is_stopping: false,
         topology_fingerprint: TopologyFingerprint::default(),
         oldest_hint_at: None,

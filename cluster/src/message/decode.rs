@@ -44,6 +44,7 @@ impl<'a> Message<'a> {
                 kind::STAGE,
                 kind::RPC,
                 kind::RUN_TRANSACTION,
+                kind::SHIP,
             ],
         )
     }
@@ -198,6 +199,7 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
         kind::KEY_USAGE => Message::KeyUsage { bytes: reader.take_remaining() },
         kind::ANTI_ENTROPY => Message::AntiEntropy { bytes: reader.take_remaining() },
         kind::RPC => Message::Rpc { request: read_request(reader)?, bytes: reader.take_remaining() },
+        kind::SHIP => Message::Ship { request: read_request(reader)?, bytes: reader.take_remaining() },
         kind::RUN_TRANSACTION => {
             Message::RunTransaction { request: read_request(reader)?, bytes: reader.take_remaining() }
         }

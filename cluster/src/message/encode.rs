@@ -190,6 +190,7 @@ impl Message<'_> {
             Message::AntiEntropy { .. } => out.push(kind::ANTI_ENTROPY),
             Message::Rpc { request, .. } => put_header(out, kind::RPC, *request),
             Message::RpcReply { request, .. } => put_header(out, kind::RPC_REPLY, *request),
+            Message::Ship { request, .. } => put_header(out, kind::SHIP, *request),
             Message::RunTransaction { request, .. } => put_header(out, kind::RUN_TRANSACTION, *request),
             Message::ChangesRequest { requested_at, run_id, from_sequence } => {
                 out.push(kind::CHANGES_REQUEST);
@@ -246,6 +247,7 @@ impl Message<'_> {
             | Message::Prepare { bytes, .. }
             | Message::Stage { bytes, .. }
             | Message::RunTransaction { bytes, .. }
+            | Message::Ship { bytes, .. }
             | Message::RpcReply { bytes, .. } => bytes,
             _ => &[],
         }

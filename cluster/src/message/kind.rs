@@ -53,3 +53,4 @@ pub(crate) const RUN_TRANSACTION: u8 = 52;
 pub(crate) const DIGEST_WITH_DELETIONS: u8 = 53;
 pub(crate) const BUSY: u8 = 54;
 pub(crate) const STAGE: u8 = 55;
+pub(crate) const SHIP: u8 = 56;

@@ -60,6 +60,7 @@
 //! | 53 | Digest with [`DigestScope::WithDeletions`] | as for kind 4 |
 //! | 54 | Busy | list of worker indexes |
 //! | 55 | Stage | request, transaction, index, [chunk] |
+//! | 56 | Ship | request, batch |
 //!
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, if a read needs only some
 //! elements of a collection, the IDs of those elements. Kind numbers are never reused. During a rolling
@@ -76,7 +77,7 @@ mod tests;
 
 use gyre_storage::{Hlc, KeyChanges, KeyCount, KeyRef, KeysPage, Record, Row, SlotSet, UnixMillis, Version};
 
-use crate::level::{Consistency, Level, QuorumMode};
+use crate::level::{Consistency, Level, QuorumMode, Scope};
 use crate::node::NodeId;
 use crate::receipt::Receipt;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
@@ -108,6 +109,11 @@ pub struct Levels {
 }
 
 impl Levels {
+    /// The replicas that take part in a command that both reads and writes.
+    pub fn scope(self) -> Scope {
+        self.read.scope().max(self.write.scope())
+    }
+
     /// The read consistency level, combined with the quorum mode.
     pub const fn read_level(self) -> Level {
         Level { consistency: self.read, quorum_mode: self.quorum_mode }
@@ -464,6 +470,9 @@ pub enum Message<'a> {
     /// Run these commands as one transaction, for a client of the sender. Handled by the shell. Answered by
     /// [`Message::RpcReply`].
     RunTransaction { request: RequestId, bytes: &'a [u8] },
+    /// A batch of writes from [another datacenter](crate::shipping). The reply is [`Message::Applied`], or
+    /// [`Message::Conflict`] if the gateway has given up on some of them.
+    Ship { request: RequestId, bytes: &'a [u8] },
     /// The reply to a [`Message::Rpc`] or a [`Message::RunTransaction`].
     RpcReply { request: RequestId, bytes: &'a [u8] },
     /// A liveness probe. Handled by the shell.

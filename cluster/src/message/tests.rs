@@ -266,6 +266,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
             }
         }
         34 if *flag => Message::RunTransaction { request, bytes: value },
+        34 if db % 2 == 1 => Message::Ship { request, bytes: value },
         34 => Message::Prepare { request, bytes: &context },
         33 => {
             let (transaction, ballot) = (TransactionId(version), Ballot { round: u32::from(*db), node: *id });
@@ -435,7 +436,7 @@ fn an_invalid_number_of_hint_targets_is_rejected() {
         expiry: None,
         body: Body::Tombstone,
     };
-    assert_eq!(HintTargets::new(&[[1; 8]; 9]), None);
+    assert_eq!(HintTargets::new(&[[1; 8]; crate::ring::PREFERENCE_LIST_LEN_MAX + 1]), None);
     let target_ids = [[1; 8]; 7];
     let hints = HintTargets::new(&target_ids).unwrap();
     let bytes = encoded(&Message::Apply { request: RequestId(1), row, hints });

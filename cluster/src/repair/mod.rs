@@ -126,6 +126,16 @@ impl RepairConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkId(Requester);
 
+impl WorkId {
+    /// The other node of the session.
+    pub(crate) fn peer(self) -> Option<NodeId> {
+        match self.0 {
+            Requester::Session { peer, .. } | Requester::Peer { peer, .. } => Some(peer),
+            Requester::OrphanHandoff { .. } => None,
+        }
+    }
+}
+
 /// On whose behalf a local step runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Requester {

@@ -35,6 +35,18 @@ const TICK_INTERVAL_THROTTLED: Duration = Duration::from_millis(20);
 const TICK_INTERVAL_NORMAL: Duration = Duration::from_millis(500);
 
 impl Repair {
+    /// If slots have not been verified against `peer` since `due`, returns their oldest verified time, and requests
+    /// a session once `clock` has passed `due`.
+    pub(crate) fn verify_since(&mut self, peer: NodeId, due: Hlc, clock: Hlc) -> Option<Hlc> {
+        let pair = self.pairs.get_mut(&peer)?;
+        let mut slots = pair.shared_slots.clone();
+        slots.subtract(&self.verified_times.slots_verified_since(peer, due));
+        if clock > due && pair.session.is_none() {
+            pair.request_slots(&slots, RepairMode::Incremental);
+        }
+        (!slots.is_empty()).then(|| self.verified_times.oldest_time(peer, &slots))
+    }
+
     /// Runs everything that is due at `now`. `clock` is this node's hybrid logical clock.
     pub fn tick(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
         self.abort_timed_out_work(now, effects);

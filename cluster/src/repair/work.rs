@@ -400,3 +400,14 @@ fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, S
     }
     Ok(indexes_with_extra_rows)
 }
+
+impl WorkOutput {
+    /// The records that the step has read.
+    pub(crate) fn records(&self) -> &[KeyRecord] {
+        match self {
+            WorkOutput::Elements { entry, .. } => entry.as_slice(),
+            WorkOutput::Records { entries, .. } => entries,
+            _ => &[],
+        }
+    }
+}

@@ -18,6 +18,16 @@ impl Ring {
     /// `next`, or in both.
     #[must_use]
     pub fn joined_with(&self, next: &Ring) -> Ring {
+        self.combine(next, self.replicas_per_slot.min(next.replicas_per_slot), join)
+    }
+
+    /// The ring with the members of both rings, in which `combine_lists` has combined each slot's preference lists.
+    pub(super) fn combine(
+        &self,
+        next: &Ring,
+        replicas_per_slot: usize,
+        combine_lists: impl Fn(&[NodeId], &[NodeId]) -> (Vec<NodeId>, OwnerMasks),
+    ) -> Ring {
         let members: BTreeSet<NodeId> = self.members.iter().chain(&next.members).copied().collect();
         let members: Vec<NodeId> = members.into_iter().collect();
         let vnodes: BTreeSet<Vnode> =
@@ -30,14 +40,15 @@ impl Ring {
             list_index: Vec::with_capacity(usize::from(SLOTS)),
             lists: Vec::new(),
             spans: Vec::new(),
-            replicas_per_slot: self.replicas_per_slot.min(next.replicas_per_slot),
+            replicas_per_slot,
+            datacenters: Vec::new(),
         };
         let mut list_indexes = BTreeMap::new();
         for slot in 0..SLOTS {
             let list_index_in = |ring: &Ring| ring.list_index.get(usize::from(slot)).copied();
             let index =
                 *list_indexes.entry((list_index_in(self), list_index_in(next))).or_insert_with(|| {
-                    let (list, masks) = join(self.replicas(slot), next.replicas(slot));
+                    let (list, masks) = combine_lists(self.replicas(slot), next.replicas(slot));
                     joint.add_list(&list, masks)
                 });
             joint.list_index.push(index);
@@ -94,7 +105,7 @@ mod tests {
         assert!(old.can_transition_to(&new));
         for slot in 0..SLOTS {
             let (list, masks) = (joint.replicas(slot), joint.owner_masks(slot));
-            let owners_in = |mask: u8| -> BTreeSet<NodeId> {
+            let owners_in = |mask: u16| -> BTreeSet<NodeId> {
                 (0..8).filter(|&index| mask & bit(index) != 0).map(|index| list[index]).collect()
             };
             assert_eq!(list[..3], *old.replicas(slot), "the current replicas keep their order");

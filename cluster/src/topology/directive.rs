@@ -46,6 +46,9 @@ pub struct Directives {
     /// The desired replication factor.
     #[serde(deserialize_with = "read_factor_directive")]
     replication_factor: Option<(Version, u8)>,
+    /// The requested factors of single datacenters. A later `replication_factor` overrides them.
+    #[serde(deserialize_with = "read_datacenter_directives")]
+    datacenter_factors: BTreeMap<String, (Version, u8)>,
 }
 
 impl Directives {
@@ -60,6 +63,12 @@ impl Directives {
     pub(super) fn merge(&mut self, other: &Directives) -> bool {
         let mut is_changed = other.replication_factor > self.replication_factor;
         self.replication_factor = self.replication_factor.max(other.replication_factor);
+        for (name, directive) in &other.datacenter_factors {
+            if self.datacenter_factors.get(name) < Some(directive) {
+                self.datacenter_factors.insert(name.clone(), *directive);
+                is_changed = true;
+            }
+        }
         for (&member, directive) in &other.members {
             if self.members.get(&member).is_none_or(|existing| existing < directive) {
                 self.members.insert(member, directive.clone());
@@ -99,6 +108,15 @@ impl Topology {
         is_valid
     }
 
+    /// Requests `factor` replicas of each key in `datacenter`. Returns `false` if the factor is out of range.
+    pub fn set_datacenter_factor(&mut self, datacenter: &str, version: Version, factor: u8) -> bool {
+        let is_valid = (1..=REPLICATION_FACTOR_MAX).contains(&factor);
+        if is_valid {
+            self.directives.datacenter_factors.insert(datacenter.into(), (version, factor));
+        }
+        is_valid
+    }
+
     /// Cancels all pending changes to the ring, such as joins and departures, by issuing directives that
     /// describe the ring as it is now. These directives get the version `version`.
     pub fn cancel_pending_changes(&mut self, version: Version) {
@@ -111,7 +129,12 @@ impl Topology {
             let directive = layout.owners.get(&id).map_or(Directive::Leave { is_dead: false }, keep_share);
             self.set_directive(id, version, directive);
         }
-        if desired.replication_factor != layout.replication_factor {
+        if desired.replication_factor != layout.replication_factor
+            || desired.datacenter_factors != layout.datacenter_factors
+        {
+            for (name, factor) in &layout.datacenter_factors {
+                self.set_datacenter_factor(name, version, *factor);
+            }
             self.set_replication_factor(version, layout.replication_factor);
         }
     }
@@ -170,11 +193,28 @@ impl Topology {
                 (None, None) => (member.rack.clone(), member.vnodes),
             };
             let token_source = current_share.map_or(member.id, |share| share.token_source);
-            (vnodes > 0).then_some(OwnerShare { disk_id: member.disk_id, rack, vnodes, token_source })
+            (vnodes > 0).then(|| OwnerShare {
+                disk_id: member.disk_id,
+                datacenter: member.datacenter.clone(),
+                rack,
+                vnodes,
+                token_source,
+            })
         };
         let owners = self.members.values().filter_map(|member| Some((member.id, share(member)?))).collect();
         let requested_factor = self.directives.replication_factor.map(|(_, factor)| factor);
-        Layout { replication_factor: requested_factor.unwrap_or(layout.replication_factor), owners }
+        let overridden_before = self.directives.replication_factor.map(|(version, _)| version);
+        let factors = self
+            .directives
+            .datacenter_factors
+            .iter()
+            .filter(|(_, (version, _))| Some(*version) >= overridden_before);
+        let datacenter_factors = factors.map(|(name, (_, factor))| (name.clone(), *factor)).collect();
+        Layout {
+            replication_factor: requested_factor.unwrap_or(layout.replication_factor),
+            datacenter_factors,
+            owners,
+        }
     }
 
     /// The lifecycle state of `member`, or `None` if it is not a member.
@@ -206,5 +246,13 @@ impl Topology {
 fn read_factor_directive<'de, D: Deserializer<'de>>(input: D) -> Result<Option<(Version, u8)>, D::Error> {
     codec::check(Option::<(Version, u8)>::deserialize(input)?, |directive| {
         directive.is_none_or(|(_, factor)| (1..=REPLICATION_FACTOR_MAX).contains(&factor))
+    })
+}
+
+fn read_datacenter_directives<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<BTreeMap<String, (Version, u8)>, D::Error> {
+    codec::check(codec::map::<MEMBERS_MAX, String, (Version, u8), _>(input)?, |directives| {
+        directives.values().all(|(_, factor)| (1..=REPLICATION_FACTOR_MAX).contains(factor))
     })
 }

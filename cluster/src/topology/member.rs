@@ -95,6 +95,8 @@ pub struct Member {
     pub tls_port: u16,
     /// The address for peers.
     pub peer_addr: Endpoint,
+    /// The name of the node's datacenter, which never changes.
+    pub datacenter: String,
     /// The configured rack, or failure domain. With `None`, the node is treated as the only node of a
     /// separate rack.
     pub rack: Option<String>,
@@ -108,7 +110,19 @@ pub struct Member {
 }
 
 codec::validated!(
-    Member { id, incarnation, revision, disk_id, client_addr, tls_port, peer_addr, rack, vnodes, build },
+    Member {
+        id,
+        incarnation,
+        revision,
+        disk_id,
+        client_addr,
+        tls_port,
+        peer_addr,
+        datacenter,
+        rack,
+        vnodes,
+        build
+    },
     Member::is_valid
 );
 
@@ -121,6 +135,7 @@ impl Member {
             && self.client_addr.is_valid()
             && self.peer_addr.is_valid()
             && self.rack.as_deref().is_none_or(|rack| !rack.is_empty() && fits_label_limit(rack))
+            && fits_label_limit(&self.datacenter)
             && fits_label_limit(&self.build)
             && self.vnodes <= VNODES_MAX
     }

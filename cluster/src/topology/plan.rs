@@ -15,7 +15,7 @@ use super::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
 use crate::codec;
 use crate::node::NodeId;
 use crate::paxos::Voter;
-use crate::ring::{Ring, RingMember, VNODES_MAX};
+use crate::ring::{Datacenter, Ring, RingMember, VNODES_MAX};
 use crate::wire::Malformed;
 
 /// Shifting an epoch right by this many bits gives the number of forced recoveries so far
@@ -29,6 +29,9 @@ pub struct OwnerShare {
     /// disk, it also loses its Paxos promises, so it may not vote until a new plan records its new disk ID
     /// here.
     pub disk_id: u64,
+    /// The node's datacenter.
+    #[serde(deserialize_with = "codec::text::<LABEL_BYTES_MAX, _>")]
+    pub datacenter: String,
     /// The node's failure domain. With `None`, the node is treated as the only node of a separate rack.
     #[serde(deserialize_with = "read_rack")]
     pub rack: Option<String>,
@@ -44,9 +47,12 @@ pub struct OwnerShare {
 /// The inputs from which a ring is built.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Layout {
-    /// Number of replicas of each key, 1 to [`REPLICATION_FACTOR_MAX`].
+    /// Number of replicas of each key in each datacenter, 1 to [`REPLICATION_FACTOR_MAX`].
     #[serde(deserialize_with = "read_factor")]
     pub replication_factor: u8,
+    /// The datacenters that have their own replication factor.
+    #[serde(deserialize_with = "read_datacenter_factors")]
+    pub datacenter_factors: BTreeMap<String, u8>,
     /// Each owner's share.
     #[serde(deserialize_with = "codec::map::<MEMBERS_MAX, _, _, _>")]
     pub owners: BTreeMap<NodeId, OwnerShare>,
@@ -124,14 +130,47 @@ impl Layout {
     /// Builds the ring.
     #[must_use]
     pub fn ring(&self) -> Ring {
+        Ring::spanning(self.local_rings())
+    }
+
+    /// The replication factor of `datacenter`.
+    #[must_use]
+    pub fn factor(&self, datacenter: &str) -> u8 {
+        self.datacenter_factors.get(datacenter).copied().unwrap_or(self.replication_factor)
+    }
+
+    /// The number of owners in each datacenter.
+    #[must_use]
+    pub fn owner_counts(&self) -> BTreeMap<&str, usize> {
+        let mut counts = BTreeMap::new();
+        self.owners.values().for_each(|share| *counts.entry(&share.datacenter[..]).or_default() += 1);
+        counts
+    }
+
+    /// The sum of the replication factors of all datacenters.
+    #[must_use]
+    pub fn total_factor(&self) -> usize {
+        self.owner_counts().keys().map(|name| usize::from(self.factor(name))).sum()
+    }
+
+    fn local_rings(&self) -> Vec<Datacenter> {
+        Vec::from_iter(self.owner_counts().into_keys().map(|name| Datacenter {
+            name: name.into(),
+            ring: Arc::new(self.local_ring(name)),
+            is_joining: false,
+        }))
+    }
+
+    fn local_ring(&self, datacenter: &str) -> Ring {
         let member = |(&id, share): (&NodeId, &OwnerShare)| RingMember {
             id,
             rack: share.rack.clone(),
             vnodes: share.vnodes,
             token_source: share.token_source,
         };
-        let members: Vec<RingMember> = self.owners.iter().map(member).collect();
-        Ring::build(&members, usize::from(self.replication_factor))
+        let members: Vec<RingMember> =
+            self.owners.iter().filter(|(_, share)| share.datacenter == datacenter).map(member).collect();
+        Ring::build(&members, usize::from(self.factor(datacenter)))
     }
 
     /// Whether both layouts produce the same ring. Disk IDs are ignored.
@@ -143,7 +182,9 @@ impl Layout {
             };
             layout.owners.iter().map(placement).collect()
         };
-        self.replication_factor == other.replication_factor && placements(self) == placements(other)
+        self.replication_factor == other.replication_factor
+            && self.owner_counts().keys().all(|name| self.factor(name) == other.factor(name))
+            && placements(self) == placements(other)
     }
 }
 
@@ -184,12 +225,21 @@ impl Plan {
     /// Builds the rings of this plan.
     #[must_use]
     pub fn rings(&self) -> Rings {
-        let current = Arc::new(self.layout.ring());
+        let local_rings = self.layout.local_rings();
+        let current = Arc::new(Ring::spanning(local_rings.clone()));
         let Some(transition) = &self.transition else {
             let [routing, joint] = [&current, &current].map(Arc::clone);
             return Rings { current, routing, joint };
         };
-        let joint = Arc::new(current.joined_with(&transition.target_layout.ring()));
+        let mut datacenters = transition.target_layout.local_rings();
+        let joint = current.joined_with(&Ring::spanning(datacenters.clone()));
+        for next in &mut datacenters {
+            match local_rings.iter().find(|old| old.name == next.name) {
+                Some(old) => next.ring = Arc::new(old.ring.joined_with(&next.ring)),
+                None => next.is_joining = true,
+            }
+        }
+        let joint = Arc::new(joint.with_datacenters(datacenters));
         let routing = Arc::clone(if transition.phase == TransitionPhase::Joint { &joint } else { &current });
         Rings { current, routing, joint }
     }
@@ -226,4 +276,10 @@ fn read_factor<'de, D: Deserializer<'de>>(input: D) -> Result<u8, D::Error> {
 
 fn read_node_set<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeSet<NodeId>, D::Error> {
     Ok(codec::map::<MEMBERS_MAX, NodeId, (), _>(input)?.into_keys().collect())
+}
+
+fn read_datacenter_factors<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, u8>, D::Error> {
+    codec::check(codec::map::<MEMBERS_MAX, String, u8, _>(input)?, |factors| {
+        factors.values().all(|factor| (1..=REPLICATION_FACTOR_MAX).contains(factor))
+    })
 }

@@ -25,6 +25,7 @@ fn member(id: u64) -> Member {
         peer_addr: Endpoint::new("::1", 16379),
         rack: None,
         vnodes: 150,
+        datacenter: String::new(),
         build: "0.1.0".into(),
     }
 }
@@ -90,14 +91,20 @@ fn any_topology() -> impl Strategy<Value = Topology> {
 fn any_plan() -> impl Strategy<Value = Plan> {
     let share = (0u64..3, proptest::option::of("[a-c]"), 1u32..3, 1u64..4).prop_map(
         |(disk_id, rack, vnodes, token_source)| OwnerShare {
+            datacenter: String::new(),
             disk_id,
             rack,
             vnodes,
             token_source: NodeId(token_source),
         },
     );
-    let layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
-        .prop_map(|(replication_factor, owners)| Layout { replication_factor, owners });
+    let layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4)).prop_map(
+        |(replication_factor, owners)| Layout {
+            replication_factor,
+            datacenter_factors: BTreeMap::new(),
+            owners,
+        },
+    );
     let phase = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Joint)];
     let dead_owners = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
     let transition = (phase, layout.clone(), dead_owners)
@@ -392,4 +399,26 @@ fn a_topology_with_an_invalid_field_is_rejected() {
         corrupt(&mut topology);
         assert_eq!(Topology::decode(&topology.encode()), Err(TopologyError::Malformed), "{topology:?}");
     }
+}
+
+#[test]
+fn a_joining_datacenter_receives_shipped_writes_but_its_clients_use_all_replicas() {
+    let share = |id| OwnerShare {
+        datacenter: format!("dc{id}"),
+        disk_id: 0,
+        rack: None,
+        vnodes: 1,
+        token_source: NodeId(id),
+    };
+    let layout = |count| Layout {
+        replication_factor: 1,
+        datacenter_factors: BTreeMap::new(),
+        owners: (1..=count).map(|id| (NodeId(id), share(id))).collect(),
+    };
+    let transition =
+        RingTransition { phase: TransitionPhase::Joint, target_layout: layout(2), dead_owners: [].into() };
+    let ring =
+        Plan { epoch: 1, routing_epoch: 1, layout: layout(1), transition: Some(transition) }.rings().routing;
+    assert_eq!(ring.datacenters().len(), 2);
+    assert_eq!(["dc1", "dc2"].map(|name| ring.local(name).members().len()), [1, 2]);
 }

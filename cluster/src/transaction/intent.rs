@@ -31,6 +31,10 @@ pub struct TransactionPart {
     pub(crate) key: KeyBuf,
     /// The [digest](Record::digest) of the record that the transaction has read.
     pub read_digest: u64,
+    /// The timestamp of the newest row that the transaction has read from the key. Other datacenters wait for that row.
+    pub(crate) predecessor: Hlc,
+    /// Whether another datacenter has already committed the rows. If so, only `predecessor` is validated.
+    pub(crate) is_shipped: bool,
     /// The rows that the transaction writes to the key, or [`Record::ABSENT`] if it only reads the key.
     pub rows: Record,
     /// Whether participants must lock the key and check that its record still has the digest `read_digest`.
@@ -62,7 +66,15 @@ impl TransactionPart {
     /// writes `rows`.
     #[must_use]
     pub fn new(key: KeyBuf, read_digest: u64, rows: Record) -> TransactionPart {
-        TransactionPart { key, read_digest, rows, needs_validation: true, bulk: None }
+        TransactionPart {
+            key,
+            read_digest,
+            predecessor: Hlc::ZERO,
+            is_shipped: false,
+            rows,
+            needs_validation: true,
+            bulk: None,
+        }
     }
 
     pub fn key(&self) -> KeyRef<'_> {
@@ -93,6 +105,9 @@ impl TransactionPart {
     /// Whether this part passes validation on a replica that holds `record`. The key must not have changed
     /// since the transaction read it, and any rows that the transaction writes must be newer than the record.
     pub(crate) fn passes_validation(&self, record: &Record) -> bool {
+        if self.is_shipped {
+            return record.newest_version().hlc >= self.predecessor;
+        }
         let are_rows_newer = !self.is_write() || record.newest_version() < self.rows.newest_version();
         are_rows_newer && record.digest() == self.read_digest
     }

@@ -140,7 +140,7 @@ pub enum NextStep {
     Pending,
     /// Phase 1 has succeeded: send [`PaxosRequest::Accept`] to the acceptors whose bits are set in
     /// `acceptors`.
-    Propose { vote: Vote, acceptors: u8 },
+    Propose { vote: Vote, acceptors: u16 },
     /// The decision is final.
     Decided(Decision),
     /// This ballot cannot succeed. A higher one may.
@@ -153,7 +153,7 @@ pub enum NextStep {
 pub struct Proposer {
     ballot: Ballot,
     /// The set of all acceptors.
-    all_acceptors: u8,
+    all_acceptors: u16,
     /// The decision that is being proposed in phase 2. `None` in phase 1.
     proposal: Option<Decision>,
     /// The vote with the highest ballot that any acceptor has reported in phase 1.
@@ -161,12 +161,12 @@ pub struct Proposer {
     /// The final decision, if an acceptor has replied that it knows it.
     learned_decision: Option<Decision>,
     /// The acceptors that have promised (in phase 1) or accepted (in phase 2).
-    granted: u8,
+    granted: u16,
     /// The acceptors that have rejected the request, or from which no reply will arrive. In phase 2, this set
     /// also includes the acceptors that had not promised by the end of phase 1.
-    failed: u8,
+    failed: u16,
     /// The acceptors that have replied with [`PaxosReply::Abstained`].
-    abstained: u8,
+    abstained: u16,
 }
 
 impl Proposer {
@@ -174,13 +174,13 @@ impl Proposer {
     /// [`PaxosRequest::AcceptCommit`] if `ballot` is zero, and [`PaxosRequest::RequestPromise`] otherwise.
     ///
     /// # Panics
-    /// If `acceptor_count` is not between 1 and 8.
+    /// If `acceptor_count` is not between 1 and 16.
     #[must_use]
     pub fn new(ballot: Ballot, acceptor_count: usize) -> Proposer {
-        assert!((1..=8).contains(&acceptor_count), "a transaction has 1 to 8 acceptors");
+        assert!((1..=16).contains(&acceptor_count), "a transaction has 1 to 16 acceptors");
         Proposer {
             ballot,
-            all_acceptors: u8::MAX >> (8 - acceptor_count),
+            all_acceptors: u16::MAX >> (16 - acceptor_count),
             proposal: (ballot == Ballot::ZERO).then_some(Decision::Commit),
             highest_vote: None,
             learned_decision: None,
@@ -239,7 +239,7 @@ impl Proposer {
     /// not abstain. Any two quorums intersect, unless half or more of the acceptors have lost their
     /// transaction records. The second kind of quorum exists for exactly that case: no majority can then
     /// vote, so the transaction would otherwise stay in doubt forever.
-    fn is_quorum(&self, acceptor_set: u8) -> bool {
+    fn is_quorum(&self, acceptor_set: u16) -> bool {
         2 * acceptor_set.count_ones() > self.all_acceptors.count_ones()
             || acceptor_set | self.abstained == self.all_acceptors
     }

@@ -52,6 +52,7 @@ impl Intent {
             out.extend([part.key().db, u8::from(part.needs_validation)]);
             put_length_prefixed(&mut out, part.key().key);
             out.extend_from_slice(&part.read_digest.to_le_bytes());
+            put_option(&mut out, part.is_shipped.then_some(part.predecessor.0), put_u64);
             put_length_prefixed(&mut out, part.rows.encoded());
             put_option(&mut out, part.bulk.as_ref(), |out, bulk| {
                 out.extend_from_slice(
@@ -78,12 +79,22 @@ impl Intent {
         while reader.expect_end().is_err() {
             let (db, needs_validation) = (reader.u8()?, reader.bool()?);
             let (key, read_digest) = (KeyBuf::of(KeyRef::new(db, reader.length_prefixed()?)), reader.u64()?);
+            let predecessor = reader.option(Reader::u64)?;
+            let (is_shipped, predecessor) = (predecessor.is_some(), predecessor.map_or(Hlc::ZERO, Hlc));
             let rows = Record::decode(reader.length_prefixed()?).map_err(|_| Malformed)?;
             let bulk = reader.option(|reader| {
                 let (chunks, oldest_timestamp) = (reader.u32()?..reader.u32()?, Hlc(reader.u64()?));
                 Ok(Box::new(BulkPart { chunks, oldest_timestamp, unstaged: Vec::new() }))
             })?;
-            parts.push(TransactionPart { key, read_digest, rows, needs_validation, bulk });
+            parts.push(TransactionPart {
+                key,
+                read_digest,
+                predecessor,
+                is_shipped,
+                rows,
+                needs_validation,
+                bulk,
+            });
         }
         Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
     }
@@ -219,6 +230,8 @@ mod tests {
                 let rows =
                     value.map_or(Record::ABSENT, |value| Record::from_register(version, None, Some(&value)));
                 TransactionPart {
+                    is_shipped: false,
+                    predecessor: Hlc::ZERO,
                     key: KeyBuf::of(KeyRef::new(db, &key)),
                     read_digest,
                     rows,

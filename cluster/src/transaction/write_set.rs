@@ -12,7 +12,7 @@ mod remote;
 
 use std::ops::Range;
 
-use gyre_storage::{Cell, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
+use gyre_storage::{Cell, Hlc, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
 use hashbrown::HashTable;
 
 use super::TransactionPart;
@@ -52,6 +52,8 @@ struct Entry {
     key: KeyBuf,
     /// The digest of the record as the transaction first read it.
     read_digest: u64,
+    /// See [`TransactionPart::predecessor`].
+    predecessor: Hlc,
     /// The record as the transaction first read it. `None` until `current` differs from it.
     original: Option<Record>,
     /// The record with the transaction's own rows applied.
@@ -70,9 +72,7 @@ struct Entry {
 pub struct WriteSetEnv<'a> {
     /// The current time, which is frozen while the transaction runs.
     pub now: UnixMillis,
-    /// This node's actor ID. It identifies the cells of a key that only this node writes, such as its sibling
-    /// cell. See [`CoordinatorConfig`](crate::coordinator::CoordinatorConfig).
-    pub actor: u64,
+
     /// The *writer ID*, which takes the place of `actor` when the transaction modifies a collection or
     /// increments a counter. The node switches to a new writer ID whenever one of its writes may be stored on
     /// other replicas but not locally. Its later writes then go to different cells, and cannot overwrite the
@@ -124,7 +124,7 @@ impl WriteSet {
         if self.position(key).is_some() {
             return;
         }
-        let read_digest = record.digest();
+        let (read_digest, predecessor) = (record.digest(), record.newest_effective_version().hlc);
         let (current, original) = match self.flush_version(key.db) {
             // A purge marker (the placeholder for a garbage-collected key) ignores flush versions. Replace
             // it, so that later writes get versions above the flush version.
@@ -139,6 +139,7 @@ impl WriteSet {
         self.entries.push(Entry {
             key,
             read_digest,
+            predecessor,
             original,
             current,
             written_rows: Record::ABSENT,
@@ -162,23 +163,30 @@ impl WriteSet {
     ) -> Result<RmwReply, RmwError> {
         let position = self.position(key).ok_or(RmwError::BadContext)?;
         let entry = self.entries.get(position).expect("the position is valid");
-        let actor = match rmw {
-            Rmw::Collection { .. } => env.writer_id,
-            // Do not use the counter cell of `env.actor`, which an `INCR` outside a transaction updates from
-            // the local record alone. If this transaction ends up in doubt (with an unknown outcome), its
-            // rows may be stored only on other replicas, and such an `INCR` would overwrite them. A cell
-            // whose ID is derived from the writer ID is safe: if the transaction ends up in doubt, the node
-            // switches to a new writer ID, so its next increment goes to another cell.
-            Rmw::Add { .. } => env.writer_id.wrapping_add(1),
-            _ => env.actor,
-        };
+        // An increment uses a cell that no `INCR` outside a transaction overwrites. If the transaction ends up in doubt,
+        // its rows may be stored only on other replicas. The node then changes its writer ID, and with it the cell.
+        let actor = env.writer_id.wrapping_add(matches!(rmw, Rmw::Add { .. }).into());
         // If the RMW expands a sparse string, the expanded copy must not stay in the row cache.
         let detached = entry.current.elements().map(|_| entry.current.clone().detach_from_cache());
         let mut effect =
             rmw::apply_in_transaction(rmw, detached.as_ref().unwrap_or(&entry.current), env.now, actor)?;
         drop(detached);
+        let has_datacenters = gyre_commands::datacenter_of(env.writer_id).is_some();
+        if has_datacenters
+            && effect.row.is_some()
+            && entry.written_rows.is_absent()
+            && let Some(version) = entry.current.expiry_tombstone(env.now)
+        {
+            self.add_row_at(
+                position,
+                key,
+                &NewRow::tombstone(),
+                &WriteSetEnv { version_after: &|_| version, ..*env },
+            )?;
+            return self.apply_rmw(key, rmw, env);
+        }
         if let (Rmw::Add { .. }, RmwReply::Integer(sum), Some(_)) = (rmw, &effect.reply, &effect.row)
-            && entry.written_rows.register().is_some()
+            && entry.written_rows.register().is_some_and(|register| !register.is_expiry_tombstone())
         {
             // Replace the transaction's own register row instead of adding a counter row to it. A quorum read
             // may return a register row without the later increments, so that row must hold a committed value.
@@ -282,7 +290,11 @@ impl WriteSet {
             let rows = flushed_creation
                 .map_or(entry.written_rows, |version| Record::from_register(version, None, None));
             let bulk = entry.bulk.map(|bulk| Box::new(bulk.into_part(&mut chunk_count)));
-            TransactionPart { bulk, ..TransactionPart::new(entry.key, entry.read_digest, rows) }
+            TransactionPart {
+                bulk,
+                predecessor: entry.predecessor,
+                ..TransactionPart::new(entry.key, entry.read_digest, rows)
+            }
         };
         self.positions = HashTable::new();
         std::mem::take(&mut self.entries).into_iter().map(part).collect()
@@ -345,7 +357,7 @@ mod tests {
         write_set.apply_rmw(
             KeyRef::new(0, key),
             rmw,
-            &WriteSetEnv { now: NOW, actor: 7, writer_id: 8, version_after: &version_after },
+            &WriteSetEnv { now: NOW, writer_id: 8, version_after: &version_after },
         )
     }
 

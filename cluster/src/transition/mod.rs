@@ -40,7 +40,7 @@ use crate::ring::Ring;
 use crate::time::MonoMicros;
 use crate::topology::{Layout, Plan, Topology};
 
-pub use next::BlockedReason;
+pub use next::{BlockedReason, check_layout};
 pub use streaming::nodes_that_copy_data;
 
 /// Default limit on the number of records per second that a node sends and receives while streaming.

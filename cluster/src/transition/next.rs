@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use super::{MemberView, TransitionContext, TransitionProgress, streaming};
 use crate::node::NodeId;
-use crate::topology::{Directive, Layout, OwnerShare, Plan, RingTransition, TransitionPhase};
+use crate::ring::datacenter_tag;
+use crate::topology::{
+    Directive, Layout, OwnerShare, Plan, RingTransition, TOTAL_FACTOR_MAX, TransitionPhase,
+};
 
 /// Owners that are down are not replaced during a *mass outage*. A cluster-wide mass outage requires that at
 /// least this many owners are down at once, and that they exceed the fraction set by [`MASS_OUTAGE_DIVISOR`].
@@ -28,6 +31,26 @@ pub enum BlockedReason {
         /// The desired replication factor.
         replication_factor: u8,
     },
+    /// One of several datacenters would have fewer nodes than replicas.
+    #[error(
+        "the datacenter {name:?} has too few nodes ({owners}) for {factor} replicas of each key: add a node there, or lower its replication factor"
+    )]
+    DatacenterTooSmall {
+        /// The datacenter.
+        name: String,
+        /// The number of its owners.
+        owners: usize,
+        /// Its replication factor.
+        factor: u8,
+    },
+    /// The preference lists would be too long.
+    #[error("the replication factors of all datacenters add up to {0}, but the limit is {TOTAL_FACTOR_MAX}")]
+    TooManyReplicas(usize),
+    /// Two datacenters have the same [tag](datacenter_tag).
+    #[error(
+        "the name of the datacenter {0:?} has the same hash as that of another one: choose a different name"
+    )]
+    AmbiguousDatacenter(String),
     /// The old and the new owners of some slot would together exceed the maximum length of a preference list.
     #[error(
         "too many changes at once: change one node at a time, and change the replication factor in steps \
@@ -141,10 +164,7 @@ fn start_transition(
             Err(BlockedReason::JoiningNodesDown(down_joining_nodes))
         };
     }
-    let (owners, replication_factor) = (target.owners.len(), target.replication_factor);
-    if owners < usize::from(replication_factor) && owners < plan.layout.owners.len() {
-        return Err(BlockedReason::TooFewOwners { owners, replication_factor });
-    }
+    check_layout(&plan.layout, &target)?;
     inherit_tokens(&plan.layout, &mut target);
     let ring = plan.layout.ring();
     if !ring.can_transition_to(&target.ring()) {
@@ -211,14 +231,23 @@ pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layou
         let (down, total) = down(Some(rack));
         total >= 2 && 2 * down > total
     });
-    let is_mass_outage =
-        is_rack_down || (total_down >= MASS_OUTAGE_OWNERS_MIN && total_down * MASS_OUTAGE_DIVISOR > total);
+    let is_datacenter_down = context.joint_ring.datacenters().iter().any(|datacenter| {
+        let members = datacenter.ring.members();
+        2 * members.iter().filter(|id| downtime(id).is_some()).count() > members.len()
+    });
+    let is_mass_outage = is_datacenter_down
+        || is_rack_down
+        || (total_down >= MASS_OUTAGE_OWNERS_MIN && total_down * MASS_OUTAGE_DIVISOR > total);
     let is_overdue = |id: &NodeId| downtime(id).is_some_and(|downtime| downtime >= context.replace_after);
     let overdue: BTreeSet<NodeId> = owners.keys().copied().filter(is_overdue).collect();
-    let remaining_count = desired.owners.keys().filter(|id| !overdue.contains(id)).count();
+    let has_enough_nodes = |name: &str| {
+        let remaining =
+            desired.owners.iter().filter(|(id, share)| share.datacenter == name && !overdue.contains(id));
+        remaining.count() >= usize::from(desired.factor(name))
+    };
     let may_replace = !context.replace_after.is_zero()
         && !is_mass_outage
-        && remaining_count >= usize::from(desired.replication_factor);
+        && overdue.iter().filter_map(|id| owners.get(id)).all(|share| has_enough_nodes(&share.datacenter));
     if may_replace { overdue } else { BTreeSet::new() }
 }
 
@@ -248,10 +277,44 @@ fn must_roll_back(context: &TransitionContext<'_>, transition: &RingTransition, 
     let is_dead = |id: &NodeId| {
         !desired.owners.contains_key(id) && context.other_members.get(id).is_some_and(|member| !member.is_up)
     };
-    let [old_factor, new_factor, desired_factor] =
-        [layout, target, desired].map(|layout| layout.replication_factor);
+    let is_factor_unwanted = |name| {
+        let [old, new, desired] = [layout, target, desired].map(|layout| layout.factor(name));
+        old != new && desired != new
+    };
     // If a node of the target layout has died, roll back, so that a new transition can proceed without it.
     target.owners.keys().any(is_dead)
         || layout.owners.keys().chain(target.owners.keys()).any(is_change_unwanted)
-        || (old_factor != new_factor && desired_factor != new_factor)
+        || target.owner_counts().into_keys().any(is_factor_unwanted)
+}
+
+/// Checks that the ring may change from `current` to `target`.
+///
+/// # Errors
+/// `target` has too few nodes or too many replicas.
+pub fn check_layout(current: &Layout, target: &Layout) -> Result<(), BlockedReason> {
+    let (old_counts, counts, mut tags) = (current.owner_counts(), target.owner_counts(), BTreeSet::new());
+    if counts.is_empty() {
+        return Err(BlockedReason::TooFewOwners { owners: 0, replication_factor: target.replication_factor });
+    }
+    if target.total_factor() > TOTAL_FACTOR_MAX {
+        return Err(BlockedReason::TooManyReplicas(target.total_factor()));
+    }
+    for (&name, &owners) in &counts {
+        let (factor, is_new_or_shrinking) =
+            (target.factor(name), old_counts.get(name).is_none_or(|old| owners < *old));
+        match () {
+            () if !tags.insert(datacenter_tag(name)) => {
+                return Err(BlockedReason::AmbiguousDatacenter(name.into()));
+            }
+            () if owners >= usize::from(factor) => {}
+            () if counts.len() > 1 && (is_new_or_shrinking || factor > current.factor(name)) => {
+                return Err(BlockedReason::DatacenterTooSmall { name: name.into(), owners, factor });
+            }
+            () if is_new_or_shrinking => {
+                return Err(BlockedReason::TooFewOwners { owners, replication_factor: factor });
+            }
+            () => {}
+        }
+    }
+    Ok(())
 }

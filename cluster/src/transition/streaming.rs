@@ -32,8 +32,10 @@ pub(super) fn streaming_progress(
     let plan = &context.topology.plan;
     let Some(transition) = &plan.transition else { return (progress, unfinished_slots) };
     let is_joint = plan.phase() == Some(TransitionPhase::Joint);
-    for slot in 0..SLOTS {
-        let (replicas, masks) = (context.joint_ring.replicas(slot), context.joint_ring.owner_masks(slot));
+    // The quorums of both the global and the local consistency levels must keep overlapping.
+    for (ring, slot) in context.joint_ring.scopes().flat_map(|ring| (0..SLOTS).map(move |slot| (ring, slot)))
+    {
+        let (replicas, masks) = (ring.replicas(slot), ring.owner_masks(slot));
         let Some(replica_index) = replicas.iter().position(|&node| node == context.node) else { continue };
         if !must_stream(replica_index, masks) {
             continue;
@@ -76,8 +78,8 @@ pub(super) fn nodes_that_hand_off(joint_ring: &Ring) -> BTreeSet<NodeId> {
 /// preference list, and the bitmasks of the slot's old and new owners.
 fn nodes_where(joint_ring: &Ring, predicate: impl Fn(usize, OwnerMasks) -> bool) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
-    for range in joint_ring.ranges() {
-        let (replicas, masks) = (range.replicas, joint_ring.owner_masks(range.first));
+    for (ring, range) in joint_ring.scopes().flat_map(|ring| ring.ranges().map(move |range| (ring, range))) {
+        let (replicas, masks) = (range.replicas, ring.owner_masks(range.first));
         let matching = replicas.iter().enumerate().filter(|&(index, _)| predicate(index, masks));
         nodes.extend(matching.map(|(_, &node)| node));
     }
@@ -98,7 +100,7 @@ fn fenced_at(context: &TransitionContext<'_>, node: NodeId, own_fenced_at: Optio
 /// `masks` gives the slot's old and new owners.
 fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
     let OwnerMasks { old, new } = masks;
-    let majority = |owner_mask: u8| Consistency::Quorum.needed(owner_mask.count_ones() as usize);
+    let majority = |owner_mask: u16| Consistency::Quorum.needed(owner_mask.count_ones() as usize);
     let is_new_owner = old & bit(replica_index) == 0;
     let majority_shrinks = majority(new) < majority(old);
     // If the slot loses owners but gains none, the first of the remaining owners copies the data of the

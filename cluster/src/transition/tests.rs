@@ -20,6 +20,7 @@ fn member(id: u64) -> Member {
         peer_addr: Endpoint::new("127.0.0.1", 16379),
         rack: None,
         vnodes: 8,
+        datacenter: String::new(),
         build: "0.1.0".into(),
     }
 }

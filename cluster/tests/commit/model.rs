@@ -339,7 +339,9 @@ impl CommitModel {
             (Recovery::Proposing(_), Some(decision)) => self.announce(state, from, decision),
             (Recovery::Proposing(proposer), None) => match proposer.advance() {
                 NextStep::Propose { vote, acceptors } => {
-                    let promised = self.nodes_in(acceptors).map(|index| self.acceptors[index]);
+                    let promised = self
+                        .nodes_in(acceptors.try_into().expect("the model has few acceptors"))
+                        .map(|index| self.acceptors[index]);
                     self.send(state, from, promised, PaxosRequest::Accept(vote));
                 }
                 NextStep::Decided(decision) => self.announce(state, from, decision),

@@ -398,12 +398,14 @@ fn member(id: NodeId) -> Member {
         peer_addr: Endpoint::new("10.0.0.1", 16379),
         rack: None,
         vnodes: 150,
+        datacenter: String::new(),
         build: "0.1.0".into(),
     }
 }
 
 pub(crate) fn node_state() -> NodeState {
     NodeState {
+        shipping: gyre_cluster::shipping::ShippingState::default(),
         is_stopping: false,
         topology_fingerprint: TopologyFingerprint::default(),
         oldest_hint_at: None,

@@ -31,11 +31,13 @@ impl Model {
         // The sources must also include every old owner that is not a new owner, unless it was declared dead.
         let leaving_owners = old.without(new | dead_owners);
         let source_quorum = if bug == Some(PlantedBug::OneSourceFewer) {
-            Quorum::of(old.0, sources_needed - 1)
+            Quorum::of(u16::from(old.0), sources_needed - 1)
         } else {
-            Quorum::of(old.0, sources_needed).joint_with(Quorum::of(leaving_owners.0, leaving_owners.count()))
+            Quorum::of(u16::from(old.0), sources_needed)
+                .joint_with(Quorum::of(u16::from(leaving_owners.0), leaving_owners.count()))
         };
-        let [old_quorum, new_quorum] = [old, new].map(|owners| Quorum::of(owners.0, majority(owners)));
+        let [old_quorum, new_quorum] =
+            [old, new].map(|owners| Quorum::of(u16::from(owners.0), majority(owners)));
         Model { old, new, dead_owners, bug, old_quorum, new_quorum, source_quorum }
     }
 
@@ -77,7 +79,9 @@ impl Model {
             };
             let self_as_source = if state.fenced_owners.contains(node) { node } else { NodeSet(0) };
             !needs_anti_entropy
-                || self.source_quorum.is_met_with((state.synced_with[node.index()] | self_as_source).0)
+                || self
+                    .source_quorum
+                    .is_met_with(u16::from((state.synced_with[node.index()] | self_as_source).0))
         })
     }
 
@@ -188,7 +192,9 @@ impl Model {
             let write = Write::Running { view, acked: acked | node };
             successors.push((Event::Store(node), State { write, holders: state.holders | node, ..*state }));
         }
-        if self.quorum_for(view, self.has_bug(PlantedBug::JointWritesNeedOnlyOldQuorum)).is_met_with(acked.0)
+        if self
+            .quorum_for(view, self.has_bug(PlantedBug::JointWritesNeedOnlyOldQuorum))
+            .is_met_with(u16::from(acked.0))
         {
             successors
                 .push((Event::Acknowledge, State { write: Write::Visible, read: Read::Unsent, ..*state }));
@@ -214,7 +220,7 @@ impl Model {
             view,
             queries_only_old_owners || self.has_bug(PlantedBug::JointReadsNeedOnlyOldQuorum),
         );
-        if !quorum.is_met_with(responded.0) {
+        if !quorum.is_met_with(u16::from(responded.0)) {
             let targets = match view {
                 Step::Joint if !queries_only_old_owners => self.old | self.new,
                 Step::Streaming | Step::Joint | Step::Canceled => self.old,
@@ -237,7 +243,7 @@ impl Model {
                 successors
                     .push((Event::Repair(node), State { read, holders: state.holders | node, ..*state }));
             }
-            if quorum.is_met_with((holders | repaired).0) {
+            if quorum.is_met_with(u16::from((holders | repaired).0)) {
                 let read = if state.write == Write::Visible { Read::Ended } else { Read::Unsent };
                 successors.push((Event::ReturnRow, State { write: Write::Visible, read, ..*state }));
             }

@@ -180,7 +180,7 @@ fn collection_encoding(elements: &KeyView, [list_size, limits @ ..]: [i64; 8]) -
         ElementKind::List => "quicklist",
         ElementKind::Stream | ElementKind::StreamEntry => "stream",
         ElementKind::Json | ElementKind::Bloom => "raw",
-        ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch => "",
+        ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch | ElementKind::Increments => "",
     }
 }
 

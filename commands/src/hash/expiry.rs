@@ -4,7 +4,7 @@ use gyre_protocol::Reply;
 use gyre_storage::{ElementId, UnixMillis};
 
 use super::{KIND, values};
-use crate::args::{is_keyword, number, parse_at_least, parse_i64, printable};
+use crate::args::{is_keyword, number, parse_at_least, parse_double, parse_i64, printable};
 use crate::collection::{CollectionCommand, CollectionHandler, ElementAccess, NameArgs, encode_command};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
@@ -219,7 +219,13 @@ fn for_each_field(
 fn set_expiry(key: &mut KeyView, name: &[u8], expiry: Option<UnixMillis>) -> bool {
     let Some(field) = key.field(name).cloned() else { return false };
     if field.attributes().expiry != expiry {
-        key.set_field(name, field.value(), |_| expiry);
+        let write = |key: &mut KeyView| _ = key.set_field(name, field.value(), |_| expiry);
+        if expiry.is_none_or(|at| at > key.now()) && parse_double(field.value()).is_ok() {
+            // Writing the number again would undo the concurrent increments of other datacenters.
+            key.increment(KIND, name, (0, 0.0), write);
+        } else {
+            write(key);
+        }
     }
     true
 }

@@ -220,13 +220,16 @@ fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let current_value = current_value.map_err(|_| CommandError::text("ERR hash value is not an integer"))?;
     let sum = current_value.checked_add(increment);
     let sum = sum.ok_or(CommandError::text("ERR increment or decrement would overflow"))?;
-    key.set_field(field, sum.to_string().as_bytes(), |expiry| expiry);
+    key.increment(KIND, field, (increment, 0.0), |key| {
+        _ = key.set_field(field, sum.to_string().as_bytes(), |expiry| expiry);
+    });
     Ok(Reply::Integer(sum))
 }
 
 /// `HINCRBYFLOAT key field increment`.
 fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let &[field, increment] = args else { return Err(CommandError::SYNTAX) };
+    let amount = crate::args::parse_double(increment).unwrap_or(f64::INFINITY);
     let increment = Extended::parse(increment).ok_or(CommandError::NOT_A_FLOAT)?;
     // Adding zero fails only if the increment is infinite, for which Redis has a separate error message.
     let increment =
@@ -238,7 +241,7 @@ fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         .checked_add(increment)
         .ok_or(CommandError::text("ERR increment would produce NaN or Infinity"))?;
     let sum = sum.to_text().into_bytes();
-    key.set_field(field, &sum, |expiry| expiry);
+    key.increment(KIND, field, (0, amount), |key| _ = key.set_field(field, &sum, |expiry| expiry));
     Ok(Reply::Bulk(sum))
 }
 

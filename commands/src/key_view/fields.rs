@@ -42,11 +42,11 @@ impl KeyView {
         if attributes.expiry.is_some_and(|at| at <= self.now()) {
             self.remove_by_id(id);
         } else {
-            self.elements.put(
-                id,
-                Some(Element::with_attributes(id, UNCOMMITTED, name, value, attributes)),
-                was_stored,
-            );
+            let mut new = Element::with_attributes(id, UNCOMMITTED, name, value, attributes);
+            if let Some(old) = old.filter(|old| old.is_counter() && old.value() == value) {
+                new = new.with_counter_of(old);
+            }
+            self.elements.put(id, Some(new), was_stored);
         }
         is_new
     }
@@ -58,7 +58,7 @@ impl KeyView {
 
     /// Sets the element `id` to the encoded `content`, unless that is malformed.
     pub(crate) fn put_content(&mut self, id: ElementId, content: &[u8]) {
-        if let Some(element) = Element::from_row(id, UNCOMMITTED, content) {
+        if let Some(element) = Element::from_row(id, UNCOMMITTED, content).map(Element::without_counter) {
             self.added_field_count = self.added_field_count.max(element.attributes().position + 1);
             self.elements.put(id, Some(element), self.elements.get(id).is_some());
         }

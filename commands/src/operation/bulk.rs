@@ -41,7 +41,7 @@ impl BulkWrite {
             if (self.change, element.id.kind) == (BulkChange::Replace, ElementKind::List) {
                 element.id.raw = u128::from(position) << 64 | u128::from(actor);
             }
-            element
+            element.without_counter()
         })
     }
 }

@@ -35,7 +35,14 @@ pub fn key_view(record: &Record, now: UnixMillis, actor: u64) -> KeyView {
     let string = (!is_collection && record.is_live(now)).then(|| record.clone());
     let is_needed =
         |elements: &&Elements| is_collection || string.is_some() && elements.len(ElementKind::Sketch) > 0;
-    let elements = record.elements().filter(is_needed);
+    // The totals of removed counters must not count toward new ones.
+    let has_totals = |elements: &&Elements| {
+        elements.len(ElementKind::Increments) > 0
+            && string.is_none()
+            && elements.kind().is_none()
+            && elements.expiry().is_none()
+    };
+    let elements = record.elements().filter(|elements| is_needed(elements) || has_totals(elements));
     let random_seed = record.newest_version().hlc.0 ^ now.0.rotate_left(32) ^ actor;
     let env = CommandEnv { now, actor, random_seed };
     KeyView::new(elements.cloned().unwrap_or_default(), string, env)

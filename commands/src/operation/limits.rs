@@ -78,7 +78,8 @@ pub fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError> {
             | ElementKind::Stream
             | ElementKind::StreamEntry
             | ElementKind::Json
-            | ElementKind::Bloom => {
+            | ElementKind::Bloom
+            | ElementKind::Increments => {
                 check_collection(name, 1)?;
             }
         }

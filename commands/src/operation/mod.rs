@@ -349,7 +349,8 @@ impl NewRow {
         NewRow { cell: Cell::Register, body: NewBody::Value(Arc::new(value), encoding), expiry }
     }
 
-    fn tombstone() -> NewRow {
+    /// The row that deletes the key.
+    pub fn tombstone() -> NewRow {
         NewRow { cell: Cell::Register, body: NewBody::Tombstone, expiry: None }
     }
 

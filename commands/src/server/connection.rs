@@ -113,7 +113,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Connection.help("client|help").with(Traits::KEEPS_CACHING_OVERRIDE).since("5.0.0"),
     Group::Gyre.command("consistency", -1, Handler::Server(ServerCommand::Consistency))
         .flags("noscript loading stale fast").acl("connection")
-        .arguments("[READ] [WRITE] [level:<ONE|QUORUM|ALL>] [mode:<SLOPPY|STRICT>]").since("1.0.0")
+        .arguments("[READ] [WRITE] [level:<ONE|QUORUM|ALL|LOCAL_ONE|LOCAL_QUORUM|LOCAL_ALL|EACH_QUORUM>] [mode:<SLOPPY|STRICT>]").since("1.0.0")
         .summary("Set or show this connection's consistency levels and quorum mode (sloppy or strict)"),
     Group::Cluster.command("readonly", 1, Handler::Server(ServerCommand::Readonly))
         .flags("loading stale fast").acl("connection").since("3.0.0")

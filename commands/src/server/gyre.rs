@@ -48,7 +48,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Start a compaction of this node's store, which frees the disk space of deleted data, or show its progress"),
     Group::Gyre.command("gyre|topology", -2, Handler::Server(ServerCommand::GyreTopology))
         .flags("admin noscript loading stale")
-        .arguments("[action:<CANCEL|leave:(LEAVE [node:string] [DEAD])|FACTOR replicas:integer|set:(SET node:string [VNODES vnodes:integer] [RACK rack:string])|RECOVER node:string...>]")
+        .arguments("[action:<CANCEL|leave:(LEAVE [node:string] [DEAD])|leave-datacenter:(LEAVE-DATACENTER name:string [DEAD])|factor:(FACTOR replicas:integer [datacenter:string])|set:(SET node:string [VNODES vnodes:integer] [RACK rack:string])|RECOVER node:string...>]")
         .since("1.0.0").complexity("O(N) for N nodes; rebalancing continues in the background")
         .summary("Show or cancel a ring transition, remove or reconfigure a node, change the replication factor, or force the removal of a lost majority (RECOVER, which can lose data)"),
     Group::Gyre.command("gyre|backup", -2, Handler::Server(ServerCommand::GyreBackup))

@@ -98,12 +98,12 @@ pub(crate) fn add_members(
     key.check_kind(KIND)?;
     let ZaddOptions { nx, xx, gt, lt, ch, incr } = options;
     let (mut added_count, mut updated_count, mut incr_reply) = (0, 0, Reply::Null);
-    for &(score, name) in members {
+    for &(operand, name) in members {
         let old_score = key.score(name);
         if nx && old_score.is_some() {
             continue;
         }
-        let score = if incr { old_score.unwrap_or(0.0) + score } else { score };
+        let score = if incr { old_score.unwrap_or(0.0) + operand } else { operand };
         if score.is_nan() {
             return Err(CommandError::text("ERR resulting score is not a number (NaN)"));
         }
@@ -113,7 +113,13 @@ pub(crate) fn add_members(
             continue;
         }
         if old_score != Some(score) {
-            key.set_score(name, score);
+            if incr {
+                key.increment(KIND, name, (0, operand), |key| {
+                    key.set_score(name, score);
+                });
+            } else {
+                key.set_score(name, score);
+            }
             *(if old_score.is_none() { &mut added_count } else { &mut updated_count }) += 1;
         }
         incr_reply = Reply::Double(score);

@@ -107,6 +107,11 @@ impl StreamStats {
         }
     }
 
+    /// A group's `entries-read` counter after it has read `count` entries that arrived after those with higher IDs.
+    pub(super) fn add_late_reads(&self, entries_read: Option<u64>, count: usize) -> Option<u64> {
+        entries_read.map(|read| read + self.header.entries_added.saturating_sub(read).min(count as u64))
+    }
+
     /// The group's `lag`: the number of entries that the group has not read yet, or nil if that is unknown.
     fn lag(&self, group: &Group) -> Reply {
         let entries_read = match group.entries_read {

@@ -289,12 +289,16 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
         group.entries_read =
             stats.entries_read_after(group.entries_read, std::mem::replace(&mut previous_id, *id), *id);
     }
+    let out_of_order_count =
+        delivered_entries.iter().filter(|(id, _)| *id <= group.last_delivered_id).count();
+    group.entries_read = stats.add_late_reads(group.entries_read, out_of_order_count);
     let has_lagging_cursor = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
     if let Some((last_id, _)) = delivered_entries.iter().skip(late_count).next_back() {
         group.advance(key, &cursors, *last_id, delivered_entries.len() - late_count == count);
         // These deliveries may have revealed skipped entries that have already arrived.
-        delivered_entries
-            .extend(take_skipped(&mut group.skipped, late_count + count - delivered_entries.len()));
+        let revealed = take_skipped(&mut group.skipped, late_count + count - delivered_entries.len());
+        group.entries_read = stats.add_late_reads(group.entries_read, revealed.len());
+        delivered_entries.extend(revealed);
     } else if late_count == 0 && has_lagging_cursor {
         // There was nothing to deliver, but some cursors are below the last delivered ID. Advance them, so
         // that the next read does not scan the same entries again.

@@ -33,7 +33,8 @@ impl<S: Default> Attempt<S> {
             return Err(INTERRUPTED);
         }
         let version = self.add_rows(host, key, &write.leading_rows).ok_or(INTERRUPTED)?;
-        let (owned_key, writer_id) = (KeyBuf::of(key), host.inspect(|core| core.writer_id(key)));
+        let (owned_key, writer_id) =
+            (KeyBuf::of(key), host.inspect(|core| core.writer_id(key, self.read_level.consistency.scope())));
         let rows = self.offload(host, move |space| {
             BulkRows::write(space, owned_key.key(), version, write.change, write.into_elements(writer_id))
         });
@@ -54,7 +55,10 @@ impl<S: Default> Attempt<S> {
             return None;
         }
         let (record, commands) = (self.write_set.borrow().get(key)?.clone(), commands.to_vec());
-        let (now, writer_id) = (self.started_at().wall, host.inspect(|core| core.writer_id(key)));
+        let (now, writer_id) = (
+            self.started_at().wall,
+            host.inspect(|core| core.writer_id(key, self.read_level.consistency.scope())),
+        );
         let apply = move |space: &_| Ok(rmw::apply_offloaded(&commands, &record, now, writer_id, space));
         let OffloadedEffect { effect, bulk_write, long_reply } = self.offload(host, apply).await?;
         self.add_rows(host, key, effect.row.as_slice())?;

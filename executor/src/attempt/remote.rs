@@ -83,7 +83,7 @@ impl<S: Default> Attempt<S> {
     pub(super) async fn add_remote_key(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) {
         if self.read_source == ReadSource::AllReplicas {
             // This read serves only to trigger read repair on every replica.
-            fetch_record_summary(host, key, Level::strict(Consistency::All)).await;
+            fetch_record_summary(host, key, Level::strict(Consistency::LocalAll)).await;
         }
         let summary = fetch_record_summary(host, key, self.level()).await;
         if !summary.is_some_and(|summary| self.write_set.borrow_mut().add_summary(key, summary)) {

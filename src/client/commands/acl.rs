@@ -39,7 +39,7 @@ pub fn changes_users(command: &CommandSpec) -> bool {
 /// that.
 pub fn with_strict_quorum(cx: &CommandContext) -> CommandContext {
     let Levels { read, write, .. } = cx.levels();
-    let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
+    let (read, write) = (read.max(Consistency::LocalQuorum), write.max(Consistency::LocalQuorum));
     cx.with_levels(Levels { read, write, quorum_mode: QuorumMode::Strict })
 }
 

@@ -31,7 +31,7 @@ pub fn role() -> Reply {
 
 /// The healthy nodes of the ring. There are none if this node is cut off, so that its clients ask another sentinel.
 fn healthy_nodes(node: &Node) -> Vec<NodeId> {
-    let ring = node.ring();
+    let ring = node.local_ring();
     let is_healthy = |id: &NodeId| {
         if *id == node.id {
             health::startup_wait_reason(node).is_none()

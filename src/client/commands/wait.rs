@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use gyre_cluster::level::Scope;
 use gyre_cluster::receipt::LedgerId;
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{OwnedArgs, Reply, parse_i64};
@@ -139,7 +140,8 @@ async fn poll_ledger(cx: &CommandContext, connection: &Connection, ledger: Ledge
 
 /// An upper bound on the number of live replicas of any key.
 fn live_replica_count(cx: &CommandContext) -> usize {
-    let ring = cx.node().ring();
+    let ring =
+        if cx.levels().write.scope() == Scope::Local { cx.node().local_ring() } else { cx.node().ring() };
     let live_node_count = ring.members().iter().filter(|id| cx.node().peers.is_up(**id)).count();
     live_node_count.min(ring.replicas_per_slot())
 }

@@ -121,7 +121,7 @@ impl QueryParams {
 /// A description of the valid values of the parameter `name`, for error messages.
 fn describe_valid_values(name: &str) -> &'static str {
     match name {
-        "consistency" => "one, quorum or all",
+        "consistency" => "local_one, local_quorum, local_all, each_quorum, one, quorum or all",
         "mode" => "sloppy or strict",
         "db" => "a database index below the `databases` setting",
         "ttl" => "a positive number of seconds",

@@ -54,6 +54,7 @@ pub struct NodeOverview {
     pub id: String,
     pub address: String,
     pub rack: Option<String>,
+    pub datacenter: String,
     /// The version of Gyre that the node runs.
     pub version: String,
     /// If the node is unhealthy, a word that describes the problem, such as `down`. Otherwise the node's
@@ -87,7 +88,7 @@ pub async fn overview(cx: &CommandContext) -> CommandResult {
 /// Queries all nodes, and returns an [`Overview`] as JSON.
 pub async fn json(cx: &CommandContext) -> Vec<u8> {
     let responses = query_all_nodes(cx, &[MONITORING_RPC, REPORT_REQUEST]).await;
-    let (local_node, ring, health) = (cx.node(), cx.node().ring(), health::check(cx.node()));
+    let (local_node, ring, health) = (cx.node(), cx.node().local_ring(), health::check(cx.node()));
     let ranges = ring.primary_ranges().into_iter().filter_map(|range| {
         let primary = responses.iter().position(|(member, _)| Some(member.id) == range.primary())?;
         Some((range.first, range.last, primary))
@@ -142,6 +143,7 @@ impl NodeOverview {
             id: member.id.to_string(),
             address: member.client_addr.to_string(),
             rack: member.rack.clone(),
+            datacenter: member.datacenter.clone(),
             version: member.build.clone(),
             state: state.into(),
             ownership_percent: local_node.ring().ownership(member.id).replica_share() * 100.0,

@@ -46,6 +46,8 @@ pub struct NodeLoad {
     /// The time since anti-entropy last completed for the node's least recently repaired slot; `None` if the
     /// node shares no slot with a peer.
     pub repair_age_seconds: Option<u64>,
+    /// The replication lag of each other datacenter, in seconds.
+    pub datacenter_lags: Vec<(String, f64)>,
 }
 
 /// A frequently accessed key.
@@ -97,6 +99,13 @@ impl NodeReport {
             disk_free_bytes: store_stats.disk.free_bytes,
             hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
             repair_age_seconds: repair::repair_age_seconds(node),
+            datacenter_lags: node
+                .control_status
+                .load()
+                .datacenters
+                .iter()
+                .map(|other| (other.name.clone(), other.lag.as_secs_f64()))
+                .collect(),
         };
         let warnings = status::warnings(node);
         NodeReport {

@@ -107,7 +107,8 @@ mod tests {
     use super::*;
 
     fn start_shell_script(dir: &Path, script: &str) -> NodeProcess {
-        let spec = DevNodeSpec { number: 1, port: 1, peer_port: 2, dir: dir.join("node-1") };
+        let spec =
+            DevNodeSpec { datacenter: None, number: 1, port: 1, peer_port: 2, dir: dir.join("node-1") };
         NodeProcess::start(Path::new("/bin/sh"), &spec, &["-c".into(), script.into()], "64mb".as_ref())
             .unwrap()
     }
@@ -142,7 +143,7 @@ mod tests {
     #[test]
     fn the_error_for_a_failed_spawn_names_the_node() {
         let dir = tempfile::tempdir().unwrap();
-        let spec = DevNodeSpec { number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
+        let spec = DevNodeSpec { datacenter: None, number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
         let Err(error) = NodeProcess::start(Path::new("/nonexistent"), &spec, &[], "64mb".as_ref()) else {
             panic!("starting a nonexistent program must fail")
         };

@@ -50,6 +50,10 @@ const MEMORY_VARIABLE: &str = "GYRE_MEMORY";
 pub struct DevOptions {
     /// Number of nodes, at least 1.
     pub node_count: u16,
+    /// The number of datacenters, each with `node_count` nodes.
+    pub datacenter_count: u16,
+    /// The one-way delay between datacenters.
+    pub wan_delay_ms: u64,
     /// The client port of the first node.
     pub first_port: u16,
     /// The directory for data and logs.
@@ -106,6 +110,8 @@ pub(crate) struct DevNodeSpec {
     pub(crate) number: u16,
     pub(crate) port: u16,
     pub(crate) peer_port: u16,
+    /// Set if there are several.
+    pub(crate) datacenter: Option<String>,
     pub(crate) dir: PathBuf,
 }
 
@@ -152,9 +158,11 @@ fn node_specs(options: &DevOptions) -> Result<Vec<DevNodeSpec>, DevError> {
         let port = options.first_port.checked_add(index).ok_or_else(out_of_range)?;
         let peer_port = port.checked_add(PEER_PORT_OFFSET).ok_or_else(out_of_range)?;
         let number = index + 1;
-        Ok(DevNodeSpec { number, port, peer_port, dir: dir.join(format!("node-{number}")) })
+        let datacenter =
+            (options.datacenter_count > 1).then(|| format!("dc{}", index / options.node_count + 1));
+        Ok(DevNodeSpec { datacenter, number, port, peer_port, dir: dir.join(format!("node-{number}")) })
     };
-    (0..options.node_count).map(spec_at).collect()
+    (0..options.node_count.saturating_mul(options.datacenter_count)).map(spec_at).collect()
 }
 
 /// The command-line arguments with which the node `spec` is started.
@@ -177,6 +185,11 @@ fn server_arguments(
         if flag != "--seeds" || node_specs.len() > 1 {
             server_arguments.extend([flag.into(), value]);
         }
+    }
+    if let Some(name) = &spec.datacenter {
+        server_arguments.extend(
+            ["--datacenter", name, "--wan-delay-ms", &options.wan_delay_ms.to_string()].map(String::from),
+        );
     }
     if let Some(tls) = tls {
         server_arguments.extend(tls.server_flags(spec.port));
@@ -306,7 +319,8 @@ fn connection_instructions(node_specs: &[DevNodeSpec], tls: Option<&DevCertifica
     let tls = tls.map(DevCertificates::client_flags).unwrap_or_default();
     let mut text = String::from("\nThe cluster is ready. Any node serves any key:\n");
     for spec in node_specs {
-        text += &format!("  redis-cli{tls} -p {:<5}   node {}\n", spec.port, spec.number);
+        let datacenter = spec.datacenter.as_ref().map(|name| format!(" in {name}")).unwrap_or_default();
+        text += &format!("  redis-cli{tls} -p {:<5}   node {}{datacenter}\n", spec.port, spec.number);
     }
     let port = node_specs.first().map_or(6379, |spec| spec.port);
     text += &format!("Nodes and ring:  gyre status{tls} --port {port}   gyre ring{tls} --port {port}\n");
@@ -331,6 +345,8 @@ mod tests {
 
     fn options(node_count: u16, first_port: u16) -> DevOptions {
         DevOptions {
+            datacenter_count: 1,
+            wan_delay_ms: 0,
             node_count,
             first_port,
             dir: "/d".into(),
@@ -345,7 +361,13 @@ mod tests {
         let node_specs = node_specs(&options).unwrap();
         assert_eq!(
             node_specs[2],
-            DevNodeSpec { number: 3, port: 7002, peer_port: 17002, dir: "/d/node-3".into() }
+            DevNodeSpec {
+                datacenter: None,
+                number: 3,
+                port: 7002,
+                peer_port: 17002,
+                dir: "/d/node-3".into()
+            }
         );
         let line = server_arguments(&options, &node_specs, &node_specs[1], None).join(" ");
         assert_eq!(
@@ -375,7 +397,7 @@ mod tests {
     fn a_port_in_use_is_reported_with_its_node() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let spec = DevNodeSpec { number: 2, port, peer_port: 0, dir: "/d".into() };
+        let spec = DevNodeSpec { datacenter: None, number: 2, port, peer_port: 0, dir: "/d".into() };
         let error = check_ports(&[spec]).unwrap_err().to_string();
         assert!(error.starts_with(&format!("port {port}, the client port of node 2, is in use")), "{error}");
     }

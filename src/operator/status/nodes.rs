@@ -29,16 +29,30 @@ pub(super) fn status_text(status: &Json) -> String {
         oldest => format!("Oldest unrepaired range: {oldest} s\n"),
     };
     text += &tombstone_gc_text(status);
+    let has_datacenters =
+        list_field(status, "nodes").chunk_by(|one, next| one["datacenter"] == next["datacenter"]).count() > 1;
+    text.extend(list_field(status, "datacenters").iter().filter(|_| has_datacenters).map(datacenter_text));
     let warnings = list_field(status, "warnings");
     text += &warnings.iter().map(|warning| format!("WARNING  {}\n", plain_text(warning))).collect::<String>();
     let mut text = String::from_iter(text.lines().map(wrap)) + "\n";
-    let header = ["", "ADDRESS", "RACK", "DATA", "OWNS", "PHI", "SKEW ms", "VERSION", "NODE"];
+    let header = [
+        "",
+        "ADDRESS",
+        if has_datacenters { "DATACENTER/RACK" } else { "RACK" },
+        "DATA",
+        "OWNS",
+        "PHI",
+        "SKEW ms",
+        "VERSION",
+        "NODE",
+    ];
     let nodes = list_field(status, "nodes");
     let rows = nodes.iter().map(|node| {
         [
             state_code(node),
             field(node, "address"),
-            field(node, "rack"),
+            if has_datacenters { field(node, "datacenter") + "/" } else { String::new() }
+                + &field(node, "rack"),
             node["data-bytes"].as_u64().map_or_else(|| "-".into(), |bytes| HumanBytes(bytes).to_string()),
             percent(node, "replica-share"),
             one_decimal(node, "phi"),
@@ -117,4 +131,13 @@ fn wrap(line: &str) -> String {
         column += word.len();
     }
     text + "\n"
+}
+
+fn datacenter_text(datacenter: &Json) -> String {
+    let [name, nodes, factor] = ["name", "nodes", "replication-factor"].map(|name| field(datacenter, name));
+    let queued = HumanBytes(datacenter["queued-bytes"].as_u64().unwrap_or_default());
+    let lag = datacenter["lag-seconds"]
+        .as_f64()
+        .map(|lag| format!(", replication lag {lag:.2} s, {queued} queued"));
+    format!("Datacenter {name}: {nodes} nodes, replication factor {factor}{}\n", lag.unwrap_or_default())
 }

@@ -145,10 +145,14 @@ fn render_text(status: &Json) -> String {
             copied_bytes,
             speed,
             time_left,
+            field(node, "datacenter"),
             field(node, "id"),
         ]
     });
-    text + &table(&["ADDRESS", "STATE", "PROGRESS", "COPIED", "SPEED", "TIME LEFT", "NODE"], rows)
+    text + &table(
+        &["ADDRESS", "STATE", "PROGRESS", "COPIED", "SPEED", "TIME LEFT", "DATACENTER", "NODE"],
+        rows,
+    )
 }
 
 #[cfg(test)]

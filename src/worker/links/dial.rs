@@ -142,6 +142,7 @@ async fn open_stream(worker: &Worker, address: &str) -> Result<NetStream, Connec
     let socket =
         tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| ConnectError::TimedOut)??;
     link::set_socket_options(&socket2::SockRef::from(&socket))?;
+    let socket = super::delay::add_wan_delay(worker.node(), address, socket).await?;
     let credentials = worker.node().tls.credentials();
     let Some(peer_tls) = credentials.as_ref().and_then(|credentials| credentials.peer_tls.as_ref()) else {
         return Ok(NetStream::Plain(socket));

@@ -9,7 +9,8 @@
 //! link. Otherwise it replies on the link on which the request arrived. The links of worker 0 carry only
 //! control plane traffic.
 
-pub mod dial;
+pub mod delay;
+mod dial;
 pub mod error;
 mod fencing;
 mod handshake;

@@ -9,6 +9,8 @@
 use crate::version::{Hlc, UnixMillis};
 
 const MARKER: [u8; 2] = [0x80, 0];
+/// Like [`MARKER`], for the state of a counter, which precedes the attributes.
+pub(super) const COUNTER_MARKER: [u8; 2] = [0x81, 0];
 const HAS_CREATION_TIME: u16 = 1;
 const HAS_EXPIRY: u16 = 2;
 const POSITION_SHIFT: u32 = 2;
@@ -40,6 +42,7 @@ impl FieldAttributes {
     /// Splits `content` into the attributes and the rest; `None` if it is malformed.
     #[inline]
     pub(super) fn split(content: &[u8]) -> Option<(FieldAttributes, &[u8])> {
+        let content = split_counter(content).map_or(content, |(_, rest)| rest);
         let Some(rest) = content.strip_prefix(&MARKER) else {
             return Some((FieldAttributes::default(), content));
         };
@@ -56,4 +59,11 @@ impl FieldAttributes {
     pub(crate) fn expiry_in(content: &[u8]) -> Option<UnixMillis> {
         FieldAttributes::split(content)?.0.expiry
     }
+}
+
+/// Splits `content` into the state of its counter and the rest, if it has one.
+#[inline]
+pub(super) fn split_counter(content: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = crate::varint::take(content.strip_prefix(&COUNTER_MARKER)?)?;
+    rest.split_at_checked(usize::try_from(length).ok()?)
 }

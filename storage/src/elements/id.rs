@@ -26,10 +26,12 @@ pub enum ElementKind {
     Json = 9,
     /// A part of a Bloom filter.
     Bloom = 10,
+    /// The sum of one datacenter's increments of a hash field or a score.
+    Increments = 11,
 }
 
 impl ElementKind {
-    pub const COUNT: usize = 11;
+    pub const COUNT: usize = 12;
     pub(crate) const ALL: [ElementKind; ElementKind::COUNT] = [
         ElementKind::Metadata,
         ElementKind::Hash,
@@ -42,6 +44,7 @@ impl ElementKind {
         ElementKind::StreamEntry,
         ElementKind::Json,
         ElementKind::Bloom,
+        ElementKind::Increments,
     ];
 
     /// The kinds that are Redis key types.
@@ -80,6 +83,12 @@ pub struct ElementId {
 }
 
 impl ElementId {
+    /// The ID under which the datacenter with `tag` counts its increments of this element.
+    #[must_use]
+    pub(crate) fn increments(self, tag: u16) -> ElementId {
+        ElementId { kind: ElementKind::Increments, raw: self.raw >> u16::BITS << u16::BITS | u128::from(tag) }
+    }
+
     /// The ID of the row that holds the collection's expiry.
     pub const EXPIRY: ElementId = ElementId { kind: ElementKind::Metadata, raw: 0 };
 

@@ -61,7 +61,8 @@ impl Elements {
     pub(crate) fn index_member(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
         let member = content
             .filter(|_| version > self.base)
-            .and_then(|content| Element::from_row(id, version, content));
+            .and_then(|content| Element::from_row(id, version, content))
+            .map(|member| self.with_current_sum(member));
         self.by_score.get_or_init(|| ScoreIndex(Sequence::default()));
         self.by_score.get_mut().zip(member).map(|(by_score, member)| by_score.insert(member)).is_some()
     }

@@ -137,13 +137,18 @@ impl<'a> LargeKeyReader<'a> {
     /// element, the record also says whether the key has elements besides the requested ones. Long string
     /// values are left empty in the record.
     pub(crate) fn read_projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
-        let requested_ids: BTreeSet<ElementId> =
-            ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
+        let requested_ids: BTreeSet<ElementId> = ElementId::decode_all(ids)
+            .flat_map(|id| [id, id.increments(0)])
+            .chain([ElementId::REWRITTEN])
+            .collect();
+        let is_requested = |id: ElementId| {
+            requested_ids.contains(&if id.kind == ElementKind::Increments { id.increments(0) } else { id })
+        };
         let mut assembler = RecordAssembler::default();
         self.engine.walk_key(&self.key_prefix, Tier::Disk, &mut |row_key, row_value| {
             let (key, value) = (decode_row_key(row_key)?, decode_row_value(row_value)?);
             let id = match key.cell {
-                Cell::Element { id } if !applies_to_whole_key(id) && !requested_ids.contains(&id) => id,
+                Cell::Element { id } if !applies_to_whole_key(id) && !is_requested(id) => id,
                 _ => return assembler.add_row(&key, &value, IncludeStrings::Short),
             };
             let elements = assembler.builder().elements_mut();

@@ -8,7 +8,7 @@
 use super::{Record, Register};
 use crate::elements::Elements;
 use crate::row::{Body, Row};
-use crate::version::{UnixMillis, Version};
+use crate::version::{Hlc, UnixMillis, Version};
 
 /// A key's effective expiry: the first Unix millisecond at which the key no longer exists for any read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,13 +51,32 @@ impl EffectiveExpiry {
     }
 }
 
+/// The node in the version of an [expiry tombstone](Record::expiry_tombstone). No node has this ID.
+const NO_NODE: u64 = 0;
+
 impl Register<'_> {
+    /// Whether this is an [expiry tombstone](Record::expiry_tombstone).
+    pub fn is_expiry_tombstone(&self) -> bool {
+        self.version.node == NO_NODE
+    }
+
     fn effective_expiry(&self) -> EffectiveExpiry {
         if self.value.is_some() { EffectiveExpiry::from_expiry(self.expiry) } else { EffectiveExpiry::ABSENT }
     }
 }
 
 impl Record {
+    /// If the key has expired, the version of a tombstone that deletes it as of its expiry. All datacenters compute the
+    /// same version, so the counters and elements that they write afterward merge.
+    pub fn expiry_tombstone(&self, now: UnixMillis) -> Option<Version> {
+        let expiry = self.string_expiry().filter(|_| self.has_expired(now) && !self.has_siblings())?;
+        let newest = self.elements().map_or(Version::ZERO, Elements::newest_version).max(self.base());
+        Some(Version {
+            hlc: Hlc::from_millis(expiry.0).max(Hlc(newest.hlc.0.saturating_add(1))),
+            node: NO_NODE,
+        })
+    }
+
     /// The key's effective expiry: [`Record::view`] returns a value before that time, and `None` from then
     /// on. Cheap for keys without siblings.
     pub(crate) fn effective_expiry(&self, flush_version: Version) -> EffectiveExpiry {

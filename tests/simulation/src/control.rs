@@ -66,8 +66,7 @@ pub(crate) fn control_plane_node_of(tag: Tag) -> Option<usize> {
 impl SimControlPlane {
     /// Creates the control plane of a starting process.
     pub(crate) fn new(
-        node: NodeId,
-        actor: gyre_cluster::actor::Actor,
+        config: &gyre_cluster::coordinator::CoordinatorConfig,
         store: &Arc<Store>,
         clock: &Arc<gyre_cluster::clock::HybridClock>,
         context: &ControlContext,
@@ -75,8 +74,10 @@ impl SimControlPlane {
     ) -> SimControlPlane {
         let random_seed = env.random.next();
         let options = ControlOptions {
-            node,
-            actor,
+            node: config.node,
+            actor: config.actor.clone(),
+            datacenter: config.datacenter.clone(),
+            shipping_queue: Arc::clone(&config.shipping_queue),
             random_seed,
             request_timeout: REQUEST_TIMEOUT,
             seeds: Vec::new(),

@@ -115,6 +115,7 @@ pub(crate) struct Env {
     pub(crate) rows_repaired: u64,
     /// Whether idle workers wake up periodically to check their links for stalls, as they do in the server.
     pub(crate) has_idle_ticks: bool,
+    pub(crate) datacenters: Option<crate::plan::DatacenterPlan>,
     /// Whether the run checks the latency of commands while a node is down.
     pub(crate) has_latency_bound: bool,
     /// The number of commits per thousand that are slow.
@@ -172,6 +173,7 @@ impl Env {
             rows_repaired: 0,
             has_latency_bound: plan.transactions.is_some_and(|settings| settings.has_latency_bound),
             has_idle_ticks: plan.has_idle_ticks,
+            datacenters: plan.datacenters,
             slow_commits_per_mille: plan.slow_commits_per_mille,
             ring_plans: BTreeMap::new(),
             has_conflicting_plans: false,

@@ -237,6 +237,12 @@ impl World {
         let nodes = self.plan.node_count;
         let per_mille = self.env.random.pick(&[200, 500]);
         let is_cut_off: Vec<bool> = (0..nodes).map(|_| self.env.random.chance(per_mille)).collect();
+        let is_cut_off = match self.plan.datacenters {
+            Some(plan) if per_mille == 500 => {
+                (0..nodes).map(|node| is_cut_off[plan.datacenter_of(node)]).collect()
+            }
+            _ => is_cut_off,
+        };
         let mut pairs = Vec::new();
         for from in 0..nodes {
             for to in (0..nodes)

@@ -14,7 +14,7 @@ use gyre_simulation::{
 };
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
-                     [--bug NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--client-caching] [--transactions]";
+                     [--bug NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--client-caching] [--transactions] [--datacenters]";
 /// The number of seeds between two progress lines.
 const PROGRESS_INTERVAL: u64 = 50;
 
@@ -120,7 +120,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let mut args = args;
     let (mut scenario, mut has_tombstone_gc, mut has_ring_changes, mut has_client_caching) =
         (None, false, false, false);
-    let (mut has_transactions, mut keep_going) = (false, false);
+    let (mut has_transactions, mut has_datacenters, mut keep_going) = (false, false, false);
     while let Some(name) = args.next() {
         match name.as_str() {
             flag if let Some(selected) = Scenario::ALL.into_iter().find(|other| other.flag() == flag) => {
@@ -129,6 +129,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--purge" => has_tombstone_gc = true,
             "--ring" => has_ring_changes = true,
             "--client-caching" => has_client_caching = true,
+            "--datacenters" => has_datacenters = true,
             "--transactions" => has_transactions = true,
             "--keep-going" => keep_going = true,
             "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--bug" | "--trace" => {
@@ -150,6 +151,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
         has_ring_changes,
         has_client_caching,
         has_transactions,
+        has_datacenters,
         trace: values
             .get("--trace")
             .map(|text| parse_period(text))

@@ -40,6 +40,7 @@ pub(crate) fn initial_topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
         client_addr: endpoint(node),
         tls_port: 0,
         peer_addr: endpoint(node),
+        datacenter: plan.datacenters.map(|plan| plan.datacenter_of(node).to_string()).unwrap_or_default(),
         rack: None,
         vnodes,
         build: "simulated".into(),

@@ -163,6 +163,10 @@ pub(crate) struct Network {
     pub(crate) control_traffic: ControlTraffic,
     pub(crate) nodes: usize,
     pub(crate) conditions: NetworkConditions,
+    /// The number of nodes in each datacenter, and the one-way delay between datacenters.
+    pub(crate) wan: Option<(usize, Micros)>,
+    /// The requests between datacenters other than shipped batches.
+    pub(crate) wan_request_count: u64,
     links: Vec<Link>,
     connections_opened: u32,
     /// For each direction between two nodes, the number of faults that currently block that direction.
@@ -181,6 +185,8 @@ impl Network {
             conditions,
             links: std::iter::repeat_with(Link::default).take(nodes * WORKERS * nodes).collect(),
             connections_opened: 0,
+            wan: None,
+            wan_request_count: 0,
             block_counts: vec![0; nodes * nodes],
             slowdown_factors: vec![1; nodes * nodes],
         }
@@ -203,6 +209,11 @@ impl Network {
             return false;
         }
         self.control_traffic.count_message(message);
+        self.wan_request_count += u64::from(
+            self.wan_delay(from.node, to) > 0
+                && !matches!(message, Message::Ship { .. })
+                && message.request_id().is_some(),
+        );
         // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one.
         // A duplicate would be unsafe. For example, a replica that rejects a compare-and-set thereby
         // guarantees that it has not stored the row, and would break that guarantee if it later accepted a
@@ -323,7 +334,11 @@ impl Network {
             delay += RETRANSMIT_TIMEOUT << retransmits;
             retransmits += 1;
         }
-        delay.min(DELAY_MAX)
+        delay.min(DELAY_MAX) + self.wan_delay(from, to)
+    }
+
+    fn wan_delay(&self, from: usize, to: usize) -> Micros {
+        self.wan.filter(|(size, _)| from / size != to / size).map_or(0, |(_, delay)| delay)
     }
 
     /// Returns an arriving packet if it can be delivered. If its direction is blocked or its link is frozen,

@@ -16,6 +16,7 @@ use gyre_cluster::coordinator::{
 use gyre_cluster::level::Consistency;
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
+use gyre_cluster::shipping::ShippingQueue;
 use gyre_cluster::time::{MonoMicros, Now};
 use gyre_cluster::topology::{Rings, Topology};
 use gyre_cluster::tracking::TrackingTable;
@@ -224,11 +225,18 @@ impl Node {
             request_timeout: if env.has_latency_bound { REQUEST_TIMEOUT } else { defaults.request_timeout },
             large_record_bytes: env.large_record_bytes,
             process_id: self.generation.into(),
+            datacenter: topology.members[&id].datacenter.clone(),
+            shipping_queue: Arc::new(
+                env.datacenters
+                    .and_then(|plan| plan.queue_bytes)
+                    .map_or_else(ShippingQueue::default, |bytes| ShippingQueue::new(bytes, true)),
+            ),
             transactions: Arc::clone(&transactions),
             ..defaults
         };
         let worker = |index: usize| {
-            let config = CoordinatorConfig { worker_index: index as u16, ..config.clone() };
+            let config =
+                CoordinatorConfig { worker_index: index as u16, is_shipper: index == 0, ..config.clone() };
             let mut core = Coordinator::new(config, Arc::clone(&hlc), Arc::clone(&rings.routing));
             core.resume_at_epoch(topology.plan.routing_epoch);
             let pending =
@@ -236,8 +244,7 @@ impl Node {
             Worker { core: Rc::new(RefCell::new(core)), pending, wakeup_at: None }
         };
         let workers = (0..WORKERS).map(worker).collect();
-        let control =
-            SimControlPlane::new(id, config.actor.clone(), &store, &hlc, &self.control_context(env), env);
+        let control = SimControlPlane::new(&config, &store, &hlc, &self.control_context(env), env);
         self.process = Some(Process {
             actor: config.actor.clone(),
             store,

@@ -145,6 +145,15 @@ impl World {
         self.check_idle()?;
         self.check_linearizability()?;
         self.drain_hints()?;
+        if self.plan.is_active_active() {
+            // After a mere outage of the link, the datacenters must converge without periodic anti-entropy.
+            if self.plan.faults.is_empty() {
+                self.run_until(self.env.queue.now() + DRAIN_TIME)?;
+            } else {
+                self.run_anti_entropy()?;
+            }
+            return self.check_datacenters();
+        }
         if self.plan.transactions.is_some() {
             self.run_anti_entropy()?;
             return self.check_transactions();

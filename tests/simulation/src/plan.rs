@@ -4,7 +4,10 @@
 //! Every seed enables its own subset of features (swarm testing; Groce et al., 2012), because a run in which
 //! all faults occur constantly would hide the bugs that need a quiet minute between two faults.
 
+mod datacenters;
 mod transactions;
+
+pub(crate) use datacenters::DatacenterPlan;
 
 use gyre_storage::{FsyncPolicy, StoreOptions};
 
@@ -34,6 +37,8 @@ pub struct SimulationOptions {
     pub has_client_caching: bool,
     /// Whether clients run only the transaction workload.
     pub has_transactions: bool,
+    /// Whether the cluster has two or three datacenters.
+    pub has_datacenters: bool,
     /// The period of the run whose events are printed (`--trace`).
     pub trace: Option<crate::Trace>,
 }
@@ -46,6 +51,8 @@ pub(crate) struct RunPlan {
     pub(crate) node_count: usize,
     /// The number of nodes that initially own the ring.
     pub(crate) initial_owner_count: usize,
+    /// Set if the nodes are in several datacenters.
+    pub(crate) datacenters: Option<DatacenterPlan>,
     /// Whether nodes join, leave or change their weight during the run.
     pub(crate) has_ring_changes: bool,
     /// Whether clients use client-side caching.
@@ -218,6 +225,7 @@ impl RunPlan {
             trace: options.trace,
             network_conditions: network_conditions(&mut random, is_fault_free || is_sparse),
             slow_commits_per_mille: random.pick(&[0, 2, 20]),
+            datacenters: None,
             has_idle_ticks: !is_long && node_count <= IDLE_TICKS_NODES_MAX,
             // Drawn from a separate generator, so that it does not affect the seed's other parameters.
             sweep_interval: Random::new(mix(seed ^ 0x7377_6565)).pick(&[200 * MS, SECOND, 10 * SECOND]),

@@ -131,11 +131,15 @@ pub enum PlantedBug {
     TimeoutReportedAsAbort,
     /// A replica deletes one staged chunk of a bulk write without applying it.
     StagedChunkSkipped,
+    /// A gateway acknowledges some batches without applying them.
+    ShipmentLost,
+    /// Only the first key of a transaction is shipped, and the others are left to anti-entropy.
+    ShipmentSplit,
 }
 
 impl PlantedBug {
     /// All planted bugs.
-    pub const ALL: [PlantedBug; 49] = [
+    pub const ALL: [PlantedBug; 51] = [
         PlantedBug::AckBeforeApply,
         PlantedBug::NoReadRepair,
         PlantedBug::LastArrivalWins,
@@ -185,6 +189,8 @@ impl PlantedBug {
         PlantedBug::WaitCountsIntents,
         PlantedBug::TimeoutReportedAsAbort,
         PlantedBug::StagedChunkSkipped,
+        PlantedBug::ShipmentLost,
+        PlantedBug::ShipmentSplit,
     ];
 
     /// The bug's name on the command line.
@@ -239,6 +245,8 @@ impl PlantedBug {
             PlantedBug::WaitCountsIntents => "wait-counts-intents",
             PlantedBug::TimeoutReportedAsAbort => "timeout-reported-as-abort",
             PlantedBug::StagedChunkSkipped => "staged-chunk-skipped",
+            PlantedBug::ShipmentLost => "shipment-lost",
+            PlantedBug::ShipmentSplit => "shipment-split",
         }
     }
 

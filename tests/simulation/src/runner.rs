@@ -24,6 +24,7 @@ pub struct SeedFailure {
 /// [`SeedFailure`] if a checker finds a violation, or the run panics.
 pub fn run_seed(seed: u64, options: SimulationOptions) -> Result<SimulationReport, SeedFailure> {
     let make_plan = match options {
+        SimulationOptions { has_datacenters: true, .. } => RunPlan::for_datacenters,
         SimulationOptions { has_tombstone_gc: true, .. } => RunPlan::for_tombstone_gc,
         SimulationOptions { has_ring_changes: true, .. } => RunPlan::for_ring_changes,
         SimulationOptions { has_client_caching: true, .. } => RunPlan::for_client_caching,
@@ -118,6 +119,9 @@ pub fn replay_command(seed: u64, options: SimulationOptions) -> String {
     }
     if options.has_transactions {
         command.push_str(" --transactions");
+    }
+    if options.has_datacenters {
+        command.push_str(" --datacenters");
     }
     if let Some(bug) = options.bug {
         command.push_str(&format!(" --bug {}", bug.name()));

@@ -240,6 +240,24 @@ impl Shell for SimShell<'_> {
         {
             network.forge_response(queue, random, self.address, to, *request, clock);
         }
+        match (message, *bug) {
+            (Message::Ship { request, .. }, Some(PlantedBug::ShipmentLost)) if random.chance(300) => {
+                return network.forge_response(queue, random, self.address, to, *request, clock);
+            }
+            (Message::Ship { request, bytes }, Some(PlantedBug::ShipmentSplit)) => {
+                for parts in gyre_cluster::shipping::decode_batch(bytes).expect("a sent batch is well-formed")
+                {
+                    let first_key = Message::MergeRows {
+                        request: RequestId::NONE,
+                        key: parts[0].key(),
+                        record: parts[0].rows.clone(),
+                    };
+                    network.send(queue, random, self.address, to, &first_key, clock);
+                }
+                return network.forge_response(queue, random, self.address, to, *request, clock);
+            }
+            _ => {}
+        }
         network.send(queue, random, self.address, to, message, clock)
     }
 
@@ -342,7 +360,11 @@ impl Shell for SimShell<'_> {
         self.schedule_commit();
         let voted_row = value.and_then(|value| voted_row(key, value));
         if let Some((row, expected_digest)) = &voted_row {
-            self.env.forks.record_proposal(row, *expected_digest);
+            self.env.forks.record_proposal(
+                row,
+                *expected_digest,
+                self.env.datacenters.map_or(0, |plan| plan.datacenter_of(self.address.node)),
+            );
             // The row exists from now on, because a recovery may send it even after a restart.
             self.record_coordinated_row(row);
         }

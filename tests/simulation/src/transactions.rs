@@ -9,6 +9,8 @@
 //! or one or more pipelined transactions. A step's `Program` determines its commands.
 
 mod commands;
+mod datacenters;
+mod documents;
 mod host;
 mod invariants;
 mod pipeline;
@@ -74,6 +76,7 @@ pub(crate) struct TransactionWorkload {
     /// The requests in progress, by ID. A request's steps have consecutive IDs, starting at the request's ID.
     in_progress: BTreeMap<u64, Pipeline>,
     workers: TaskWorkers,
+    merged: datacenters::Expectations,
     pub(crate) checker: TransactionChecker,
 }
 
@@ -133,6 +136,9 @@ impl World {
         if self.are_clients_stopped || is_busy {
             return;
         }
+        if self.plan.is_active_active() {
+            return self.submit_local_commands(client);
+        }
         let programs = if self.env.random.chance(PIPELINES_PER_MILLE) {
             Program::pick_pipeline(&mut self.env.random)
         } else {
@@ -141,10 +147,7 @@ impl World {
         let id = self.transactions.last_id + 1;
         self.transactions.last_id += programs.len() as u64;
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
-        let steps = (id..)
-            .zip(programs)
-            .map(|(id, program)| Step::new(id, program, self.plan.has_bulk_writes()))
-            .collect();
+        let steps = (id..).zip(programs).map(|(id, program)| Step::new(id, program, &self.plan)).collect();
         let (address, started_at) = (WorkerAddress { node, worker }, self.env.queue.now());
         self.transactions.in_progress.insert(id, Pipeline { client, address, started_at, steps });
         let delay = self.env.random.within(20..300);
@@ -173,16 +176,8 @@ impl World {
             *may_have_effect = true;
             return self.begin_single_key_command(address, id, program);
         }
-        let options = ClientOptions {
-            db: 0,
-            levels,
-            resp: Resp::Two,
-            user: None,
-            needs_select_permission: false,
-            needs_changed_keys: false,
-            accepts_deferred_reply: false,
-        };
-        let request = Request::new(id, options, steps.iter().map(|step| Rc::clone(&step.transaction)));
+        let request =
+            Request::new(id, client_options(levels), steps.iter().map(|step| Rc::clone(&step.transaction)));
         let worker = self.task_worker(address);
         let (host, executor) = (worker.host.clone(), Rc::clone(&worker.executor));
         worker.tasks.spawn(async move {
@@ -241,7 +236,8 @@ impl World {
 
     fn levels(&self) -> Levels {
         let quorum_mode = self.plan.transactions.map_or(QuorumMode::Strict, |settings| settings.quorum_mode);
-        Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorum_mode }
+        let level = if self.plan.is_active_active() { Consistency::LocalQuorum } else { Consistency::Quorum };
+        Levels { read: level, write: level, quorum_mode }
     }
 
     fn is_serializable(&self) -> bool {
@@ -382,6 +378,9 @@ impl World {
         let record_of = |key: KeyRef<'_>| final_records[key.key].clone();
         for program in [Program::ReadAccounts, Program::ReadLists] {
             let observed = observe(program, record_of, now);
+            if program == Program::ReadAccounts && self.plan.has_documents() {
+                self.check_documents(&observed)?;
+            }
             if is_serializable {
                 self.transactions.checker.check_snapshot(&observed, (now, now))?;
             } else {
@@ -394,5 +393,36 @@ impl World {
         let number = observe(Program::ReadSequence, record_of, now).sequence_value.unwrap_or_default();
         self.transactions.checker.check_final_sequence_value(number, now)?;
         self.transactions.checker.check_lost_updates()
+    }
+}
+
+fn client_options(levels: Levels) -> ClientOptions {
+    ClientOptions {
+        db: 0,
+        levels,
+        resp: Resp::Two,
+        user: None,
+        needs_select_permission: false,
+        needs_changed_keys: false,
+        accepts_deferred_reply: false,
+    }
+}
+
+impl World {
+    /// The reply of every replica to the read-only command `line`. Fails if they differ.
+    fn converged_reply(&self, line: &str) -> Result<Reply, String> {
+        let ((command, args), now) =
+            (program::parse_command(line), UnixMillis(crate::clock::true_time_ms(self.env.queue.now())));
+        let key = KeyRef::new(0, args.get(1));
+        let records = self
+            .ring
+            .replicas(key.slot())
+            .iter()
+            .map(|id| self.nodes[self.env.node_indices[id]].stored_record(key));
+        let mut replies =
+            Vec::from_iter(records.map(|record| single_key::read_reply(command, &args, &record, now)));
+        replies.dedup();
+        ensure!(replies.len() == 1, "the replicas differ in {line}: {replies:?}");
+        Ok(replies.remove(0))
     }
 }

@@ -96,6 +96,7 @@ impl World {
     pub(crate) fn new(plan: RunPlan) -> World {
         let topology = initial_topology(&plan, VNODES);
         let mut env = Env::new(&plan, topology);
+        env.network.wan = plan.datacenters.map(|plan| (plan.nodes_per_datacenter, plan.one_way_delay));
         let ring = Arc::clone(&env.rings.current);
         let checkers = Checkers::new(&plan, &ring, &env);
         let nodes = (0..plan.node_count).map(|index| Node::new(index, plan.store_options())).collect();

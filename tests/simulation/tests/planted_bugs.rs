@@ -9,7 +9,7 @@ const THREADS: usize = 2;
 
 /// Each bug, with the maximum number of seeds that may be tried before it is caught. `docs/simulation.md`
 /// lists how many seeds it actually takes to catch each one.
-const SEED_LIMITS: [(PlantedBug, u64); 49] = [
+const SEED_LIMITS: [(PlantedBug, u64); 51] = [
     (PlantedBug::AckBeforeApply, 20),
     (PlantedBug::NoReadRepair, 30),
     (PlantedBug::LastArrivalWins, 10),
@@ -59,6 +59,8 @@ const SEED_LIMITS: [(PlantedBug, u64); 49] = [
     (PlantedBug::WaitCountsIntents, 20),
     (PlantedBug::TimeoutReportedAsAbort, 100),
     (PlantedBug::StagedChunkSkipped, 30),
+    (PlantedBug::ShipmentLost, 5),
+    (PlantedBug::ShipmentSplit, 5),
 ];
 
 /// Whether the bug takes so long to catch that only `make nightly` tests it. That applies to the bugs that
@@ -118,6 +120,7 @@ fn assert_caught(is_chosen: impl Fn(PlantedBug) -> bool) {
             has_ring_changes,
             has_client_caching,
             has_transactions,
+            has_datacenters: matches!(bug, PlantedBug::ShipmentLost | PlantedBug::ShipmentSplit),
             ..base_options
         };
         let Err(SeedFailure { seed, message }) = run_seeds(0..seed_limit, options, THREADS) else {

@@ -185,3 +185,21 @@ fn both_sides_of_a_partition_serve_requests_and_converge_after_it_heals() {
         );
     }
 }
+
+#[test]
+fn datacenters_converge_and_global_quorums_are_serializable_under_any_fault() {
+    let options = SimulationOptions { has_datacenters: true, ..SimulationOptions::default() };
+    let report = expect_pass(run_seeds(0..12, options, THREADS), options);
+    assert!(report.transaction_outcomes[0] > 5_000, "{report}");
+}
+
+/// In seed 4, the shipping queues overflow.
+#[test]
+#[ignore = "long: make nightly"]
+fn datacenters_serve_without_errors_through_an_outage_of_an_hour() {
+    let options =
+        SimulationOptions { has_datacenters: true, hours: Some(1.0), ..SimulationOptions::default() };
+    for seed in [0, 4] {
+        expect_pass(run_seeds(seed..seed + 1, options, THREADS), options);
+    }
+}

@@ -14,7 +14,7 @@ use crate::ring::bit;
 
 impl ReadRound {
     /// Whether the replicas in the mask `agreeing`, which have `record`, form a quorum.
-    pub(super) fn is_confirmed(&self, record: &Record, agreeing: u8, key: KeyRef<'_>) -> bool {
+    pub(super) fn is_confirmed(&self, record: &Record, agreeing: u16, key: KeyRef<'_>) -> bool {
         let countable = || {
             let covered = self.fallback_records().filter(|(_, rows)| covers(record, rows, key));
             let without_new_rows =

@@ -38,7 +38,7 @@ use crate::rmw::{NewBody, NewRow, RmwReply};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Acceptors {
     /// A bit mask of replica indexes; 0 if the primary is a majority by itself.
-    mask: u8,
+    mask: u16,
     /// Whether two phases are needed, because no single acceptor forms a majority with the primary.
     is_two_phase: bool,
     /// Whether the primary counts toward the majority.
@@ -49,7 +49,7 @@ impl Acceptors {
     /// The acceptors among `replicas` for `primary`. Returns `None` if too few of the key's own replicas are
     /// alive, or if `levels` require less than a majority.
     pub(super) fn of(replicas: &Replicas, primary: NodeId, levels: Levels) -> Option<Acceptors> {
-        if levels.read.min(levels.write) < Consistency::Quorum {
+        if levels.read.min(levels.write) < Consistency::LocalQuorum {
             return None;
         }
         let (local, majority) = (replicas.owner_index_of(primary)?, replicas.quorum(Consistency::Quorum));
@@ -62,7 +62,8 @@ impl Acceptors {
             () if majority.is_met_with(bit(local)) => {
                 Some(Acceptors { mask: 0, is_two_phase: false, is_primary_counted: true })
             }
-            () if sufficient_acceptors != 0 => {
+            // The recovery of a one-phase CAS involves only local replicas.
+            () if sufficient_acceptors != 0 && !replicas.is_global() => {
                 Some(Acceptors { mask: sufficient_acceptors, is_two_phase: false, is_primary_counted: true })
             }
             () if majority.is_met_with(bit(local) | other_replicas) => {
@@ -89,7 +90,7 @@ impl Acceptors {
     }
 
     /// The mask of the replicas of which each forms a majority with the primary.
-    pub(super) fn one_phase_mask(self) -> u8 {
+    pub(super) fn one_phase_mask(self) -> u16 {
         if self.is_two_phase { 0 } else { self.mask }
     }
 
@@ -112,13 +113,13 @@ pub(super) struct CasRound {
     /// The counter from which the row was computed, if the row is an increment that all replicas must store.
     previous_counter: Option<Record>,
     /// The mask of the replicas that were asked to accept the row.
-    asked_mask: u8,
+    asked_mask: u16,
     /// The mask of the replicas that reported a conflict.
-    conflict_mask: u8,
+    conflict_mask: u16,
     /// The mask of the replicas that rejected the row because a transaction on the key is in doubt.
-    blocked_mask: u8,
+    blocked_mask: u16,
     /// The primary's bit in these masks; 0 if the primary does not count toward the majority.
-    primary_bit: u8,
+    primary_bit: u16,
     /// The index of each replica that has prepared the row, and the ID that the replica has assigned to the
     /// prepared row.
     prepared_acceptors: Vec<(usize, RequestId)>,
@@ -156,7 +157,7 @@ impl CasRound {
         reply: RmwReply,
     ) -> CasRound {
         let RmwOp { replicas, levels, .. } = rmw;
-        let updates_all_replicas = levels.write == Consistency::All && !replicas.has_absent_owners();
+        let updates_all_replicas = levels.write >= Consistency::LocalAll && !replicas.has_absent_owners();
         let previous_counter = (updates_all_replicas && matches!(row.cell, Cell::Counter { .. }))
             .then(|| record.clone().detach_from_cache());
         CasRound {
@@ -247,7 +248,7 @@ impl CasRound {
         self.acceptance_quorum.is_met_with(self.primary_bit | self.asked_mask)
     }
 
-    fn prepared_mask(&self) -> u8 {
+    fn prepared_mask(&self) -> u16 {
         self.prepared_acceptors.iter().fold(0, |mask, (index, _)| mask | bit(*index))
     }
 
@@ -255,6 +256,7 @@ impl CasRound {
     /// reported a conflict or were not asked.
     fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         self.is_decided = true;
+        cx.ship_row(&write.replicas, &self.row.to_row(cx.key, self.version));
         write.required_local_index = write.replicas.index_of(cx.env.config.node);
         write
             .required_local_index
@@ -270,7 +272,7 @@ impl CasRound {
     /// After an increment at the level ALL, a read of any single replica must return at least the value that
     /// the increment returned. The row holds only this node's share of that value, so in this case the
     /// replicas receive the whole counter.
-    pub(super) fn send_decided_row(&self, cx: &mut Context<'_>, write: &mut WriteRound, mask: u8) {
+    pub(super) fn send_decided_row(&self, cx: &mut Context<'_>, write: &mut WriteRound, mask: u16) {
         let (key, request) = (cx.key, write.request(cx));
         let row = self.row.to_row(key, self.version);
         let Some(previous_counter) = &self.previous_counter else { return write.send_to(cx, &row, mask) };

@@ -18,6 +18,8 @@ use crate::coordinator::rmw_buf::RmwBuf;
 
 /// An RMW waits for operations that have claimed priority on its key only until the RMW is this old.
 const YIELD_TIME_MAX: Duration = Duration::from_millis(200);
+/// The same for an operation on the global ring, whose retry takes several WAN round trips.
+const GLOBAL_YIELD_TIME_MAX: Duration = Duration::from_millis(1_200);
 /// Older priority claims take precedence, so an RMW's claim is backdated by this much to outrank all
 /// transactions in progress. The RMW could otherwise time out behind a series of older transactions. It
 /// delays them only briefly, because it needs few round trips.
@@ -30,8 +32,14 @@ const fn increment_queue_lock_id(key_hash: u64) -> u64 {
 
 impl RmwOp {
     fn lock_request(&self, cx: &Context<'_>) -> LockRequest {
-        let index = self.replicas.index_of(cx.env.config.node).unwrap_or(self.replicas.len());
-        LockRequest::for_rmw(cx.env.config.node, index, WaitPolicy::BehindAny)
+        let node = cx.env.config.node;
+        let index = if cx.env.has_datacenters() {
+            // Acceptors compute the same rank without knowing the scope of the RMW.
+            cx.env.global_ring.replicas(cx.key.slot()).iter().take_while(|replica| **replica != node).count()
+        } else {
+            self.replicas.index_of(node).unwrap_or(self.replicas.len())
+        };
+        LockRequest::for_rmw(node, index, WaitPolicy::BehindAny)
     }
 
     /// Acquires the key's lock, then continues with the RMW. Other RMWs may
@@ -77,10 +85,15 @@ impl RmwOp {
     /// already lost a conflict itself. Nor does it wait after a failover, because any newer write would then
     /// make its outcome unknown.
     pub(super) fn must_yield(&self, cx: &Context<'_>) -> bool {
-        cx.env.must_yield(cx.now.mono, cx.key.hash64(), self.version)
-            && self.priority.failure_count == 0
-            && self.failover.is_none()
-            && cx.now.mono + cx.env.config.request_timeout < cx.deadline + YIELD_TIME_MAX
+        let (now, key_hash) = (cx.now.mono, cx.key.hash64());
+        let may_wait = |time_max| {
+            self.failover.is_none() && now + cx.env.config.request_timeout < cx.deadline + time_max
+        };
+        let is_first_attempt = self.priority.failure_count == 0;
+        cx.env.is_claimed(now, key_hash, self.version) && is_first_attempt && may_wait(YIELD_TIME_MAX)
+            || cx.env.is_claimed_globally(now, key_hash, self.version)
+                && (is_first_attempt || !self.replicas.is_global())
+                && may_wait(GLOBAL_YIELD_TIME_MAX)
     }
 
     /// [Claims priority](crate::coordinator::priority) on the key's replicas. These include this node, or its
@@ -103,6 +116,10 @@ impl RmwOp {
     /// Releases the key's lock, and starts another attempt after a short pause.
     pub(super) fn retry_soon(&mut self, cx: &mut Context<'_>) -> Action {
         self.unlock(cx);
+        if cx.env.has_datacenters() && !self.replicas.is_global() {
+            // The claim would keep out the shipped writes for which a global operation waits.
+            self.priority.release(cx);
+        }
         self.phase = RmwPhase::Yielding;
         cx.poll_soon();
         Action::Wait

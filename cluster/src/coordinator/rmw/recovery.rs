@@ -127,7 +127,7 @@ pub(crate) struct CasRecoveryOp {
     /// Distinguishes the replies to the current phase from late replies to an earlier one.
     round: u8,
     /// The mask of the replicas that have not yet answered the cancellation or the proposal.
-    awaited_mask: u8,
+    awaited_mask: u16,
     /// The result of the majority read.
     record: Record,
     /// The ballot of the repeated proposal.
@@ -194,7 +194,7 @@ impl CasRecoveryOp {
         local_record.map_or(Action::Wait, |local_record| self.propose(cx, &local_record))
     }
 
-    fn acceptor_mask(&self, cx: &Context<'_>) -> u8 {
+    fn acceptor_mask(&self, cx: &Context<'_>) -> u16 {
         let levels = (Consistency::Quorum, Consistency::Quorum).into();
         Acceptors::of(&self.replicas, cx.env.config.node, levels).map_or(0, Acceptors::one_phase_mask)
     }
@@ -316,6 +316,7 @@ impl Operation for CasRecoveryOp {
         let (table, key_hash, now) = (&cx.env.config.transactions, cx.key.hash64(), cx.now.mono);
         if self.phase == Phase::Recovered {
             table.remove_vote(key_hash);
+            cx.env.record_shipping_gap(cx.now);
             return cx.env.delete_log_entries_soon(now, self.vote.id.log_keys());
         }
         let needs_absent_replica = self.phase == Phase::Proposing && self.replicas.has_absent_owners();

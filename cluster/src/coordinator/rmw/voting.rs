@@ -114,7 +114,7 @@ impl RmwOp {
         self.round = self.round.wrapping_add(1);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, self.version);
         let cas = self.cas.take().expect("a vote belongs to a CAS");
-        cas.send_decided_row(cx, &mut write, u8::MAX);
+        cas.send_decided_row(cx, &mut write, u16::MAX);
         (self.phase, self.write_round) = (RmwPhase::Writing(cas.reply), Some(write));
         self.advance(cx)
     }

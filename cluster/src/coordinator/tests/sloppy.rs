@@ -549,7 +549,8 @@ fn a_handoff_fails_if_the_target_rejects_the_record_or_does_not_reply_or_is_down
 #[test]
 fn a_node_uses_a_new_writer_id_each_time_a_majority_of_the_replicas_goes_down() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
-    let writer_id = |harness: &Harness| harness.core.writer_id(KeyRef::new(0, harness.key.as_bytes()));
+    let writer_id =
+        |harness: &Harness| harness.core.writer_id(KeyRef::new(0, harness.key.as_bytes()), QUORUM.scope());
     let (normal_id, replicas) = (writer_id(&harness), harness.replicas.clone());
     let mut used_ids = vec![normal_id];
     for _ in 0..3 {

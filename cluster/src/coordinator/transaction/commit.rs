@@ -56,7 +56,7 @@ use crate::coordinator::replicas::Replicas;
 use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::{Shell, Tag};
 use crate::coordinator::statistics::OperationClass;
-use crate::level::{Consistency, Quorum};
+use crate::level::{Consistency, Quorum, Scope};
 use crate::message::{Levels, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -104,7 +104,7 @@ impl Coordinator {
         if parts.iter().any(|part| part.bulk.is_some()) {
             // Only an intent makes a bulk write atomic.
             [levels.read, levels.write] =
-                [levels.read, levels.write].map(|level| level.max(Consistency::Quorum));
+                [levels.read, levels.write].map(|level| level.max(Consistency::LocalQuorum));
         }
         let (mut locks, retry) = retry_id.map(|retry_id| self.take_retry_state(retry_id)).unwrap_or_default();
         if parts.is_empty() || !locks.are_held_for(&parts) || self.overload_error().is_some() {
@@ -114,7 +114,11 @@ impl Coordinator {
         }
         let commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
         let class = if is_read_only { OperationClass::Read } else { OperationClass::Rmw };
-        let origin = Origin::Client { tag, class, level: levels.write };
+        let origin = if commit.is_shipped() {
+            Origin::Gateway
+        } else {
+            Origin::Client { tag, class, level: levels.write }
+        };
         self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
 }
@@ -137,17 +141,17 @@ enum Phase {
 }
 
 /// The replicas of one key, and which of them have prepared the transaction and stored the key's rows. The
-/// `u8` fields are bitmasks with one bit for each index in `replicas`.
+/// `u16` fields are bitmasks with one bit for each index in `replicas`.
 #[derive(Debug)]
 struct KeyProgress {
     replicas: Replicas,
     /// The replicas that are asked to prepare the transaction.
-    participant_mask: u8,
+    participant_mask: u16,
     /// Counts the replicas that have prepared the transaction.
     prepare_quorum: Quorum,
     /// The replicas that have refused to prepare, because they hold the intent of an earlier transaction that
     /// is in doubt.
-    in_doubt_mask: u8,
+    in_doubt_mask: u16,
     /// Counts the replicas that have stored the key's rows.
     write_quorum: Quorum,
 }
@@ -181,6 +185,8 @@ pub(crate) struct CommitOp {
     retry: RetryState,
     /// Whether a node has rejected this attempt in favor of another operation that is still in progress.
     has_yielded: bool,
+    /// Whether a participant has rejected a key because of its rows, rather than because of a lock.
+    has_failed_validation: bool,
     /// The locks of the keys. When the transaction is added to this node's transaction table, the locks move
     /// into the transaction's entry in that table.
     locks: KeyLocks,
@@ -218,6 +224,15 @@ pub(crate) struct CommitOp {
 }
 
 impl CommitOp {
+    /// Whether the rows come from another datacenter.
+    fn is_shipped(&self) -> bool {
+        self.parts.first().is_some_and(|part| part.is_shipped)
+    }
+
+    pub(crate) fn has_failed_validation(&self) -> bool {
+        self.has_failed_validation
+    }
+
     fn new(
         parts: Vec<TransactionPart>,
         levels: Levels,
@@ -233,6 +248,7 @@ impl CommitOp {
             has_fresh_reads,
             retry,
             has_yielded: false,
+            has_failed_validation: false,
             locks,
             phase: Phase::Locking,
             staging: None,
@@ -253,7 +269,8 @@ impl CommitOp {
     fn choose_participants(&mut self, cx: &Context<'_>) -> Result<(), Failure> {
         let Levels { read, write, quorum_mode } = self.levels;
         for part in &mut self.parts {
-            let replicas = cx.env.replicas(part.key(), quorum_mode);
+            let scope = if part.is_shipped { Scope::Gateway } else { self.levels.scope() };
+            let replicas = cx.env.replicas(part.key(), scope, quorum_mode);
             let quorum = replicas.quorum(read.max(write));
             let needs_space =
                 part.rows.elements().is_some() || part.is_write() && part.rows.is_live(cx.now.wall);
@@ -265,11 +282,11 @@ impl CommitOp {
                 return Err(failure);
             }
             let mut prepare_quorum = replicas.quorum(Consistency::Quorum);
-            part.needs_validation =
-                read.min(write) >= Consistency::Quorum && prepare_quorum.is_met_with(replicas.live_owners());
+            part.needs_validation = read.min(write) >= Consistency::LocalQuorum
+                && prepare_quorum.is_met_with(replicas.live_owners());
             let participant_mask = match () {
                 () if part.needs_validation => replicas.live_owners(),
-                () if part.is_write() && write >= Consistency::Quorum => replicas.live_contacts(),
+                () if part.is_write() && write >= Consistency::LocalQuorum => replicas.live_contacts(),
                 () => 0,
             };
             // A replica that is not asked to prepare counts as failed. However, if no replica is asked, the
@@ -341,6 +358,11 @@ impl CommitOp {
             }
             // The key has changed, and a retry that reads only this node's records would not be allowed to
             // commit. Keeping the locks for such a retry would only delay other operations.
+            _ if self.is_shipped() => {
+                // The other replicas may have the predecessor.
+                (self.is_abstaining, self.has_failed_validation) = (true, true);
+                self.prepare(cx)
+            }
             _ if self.may_have_missed_rows(cx) => self.retry_with_fresh_reads(cx),
             // The key has changed. Keep the locks, so that the keys cannot change between the next attempt's
             // local reads and its validation.

@@ -6,13 +6,13 @@
 //! The wait-die rule prevents deadlock: a transaction waits for a lock that a younger transaction holds, and
 //! is rejected if an older transaction holds the lock.
 
-use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Version};
+use gyre_storage::{Hlc, PREFETCH_KEYS_MAX, Projection, Version};
 
 use super::key_locks::KeyLocks;
 use super::participant::{Requester, reply_message};
 use super::table::{Entry, HeldIntent};
 use crate::coordinator::Coordinator;
-use crate::coordinator::context::Context;
+use crate::coordinator::context::{Context, CoordinatorState};
 use crate::coordinator::locks::{LockResult, WaitPolicy};
 use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use crate::coordinator::rmw_buf::NO_KEY;
@@ -63,10 +63,15 @@ pub(super) fn validate(
     {
         return Some(Validation::Failed(reason));
     }
-    if part.needs_validation && cx.env.must_yield(cx.now.mono, key.hash64(), rank) {
+    let must_yield =
+        if part.is_shipped { CoordinatorState::is_claimed } else { CoordinatorState::must_yield };
+    if part.needs_validation && must_yield(cx.env, cx.now.mono, key.hash64(), rank) {
         return Some(Validation::Failed(Reason::Busy));
     }
-    if part.is_write() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
+    if part.is_shipped && part.predecessor == Hlc::ZERO {
+        return Some(Validation::Unchanged);
+    }
+    if part.is_write() && !part.is_shipped && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
     // Wait for the whole record, even if it must be loaded from disk. A read with `Projection::WholeIfReady`

@@ -110,7 +110,7 @@ impl CoordinatorState {
 
     /// Whether `node` has left the cluster since a transaction's `members` were chosen.
     fn has_left(&self, node: NodeId, members: &TransactionMembers) -> bool {
-        !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
+        !self.is_reachable(node) && self.epoch >= members.epoch && !self.global_ring.contains(node)
     }
 
     /// Whether the records of transaction `id` may be deleted although `node` has not acknowledged the
@@ -135,13 +135,15 @@ impl CoordinatorState {
     /// transition in turn waits until the intents are resolved.
     fn will_never_vote(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
         let remains_owner = |slot| {
-            let (masks, index) =
-                (self.ring.owner_masks(slot), self.ring.replicas(slot).iter().position(|&id| id == node));
+            let (masks, index) = (
+                self.global_ring.owner_masks(slot),
+                self.global_ring.replicas(slot).iter().position(|&id| id == node),
+            );
             masks.new == 0 || index.is_some_and(|index| masks.new & bit(index) != 0)
         };
         let is_overdue = !self.is_reachable(node) && now >= entry.recovery.in_doubt_at + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members)
-            || is_overdue && self.ring.contains(node) && !(0..SLOTS).any(remains_owner)
+            || is_overdue && self.global_ring.contains(node) && !(0..SLOTS).any(remains_owner)
     }
 
     /// How long this node waits before it recovers a transaction: one [`STAGGER_INTERVAL`] for each live node
@@ -389,6 +391,10 @@ impl RecoveryOp {
                 )
             }
             NextStep::Decided(decision) => {
+                if decision == Decision::Commit {
+                    // The coordinator may not have shipped the transaction.
+                    cx.env.record_shipping_gap(cx.now);
+                }
                 let statistics = &mut cx.env.statistics;
                 statistics.recovered_commits +=
                     u64::from(known_decision.is_none() && decision == Decision::Commit);

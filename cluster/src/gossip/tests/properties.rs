@@ -120,7 +120,7 @@ proptest! {
     fn node_state_round_trips_through_entries(
         numbers in any::<(u32, u64, u64)>(), oldest_hint in any::<Option<u64>>(),
     ) {
-        let node_state = NodeState {
+        let node_state = NodeState { shipping: crate::shipping::ShippingState::default(),
             is_stopping: numbers.2 % 7 == 1,
             topology_fingerprint: TopologyFingerprint { epoch: numbers.1, digest: numbers.2 },
             oldest_hint_at: oldest_hint.map(UnixMillis),

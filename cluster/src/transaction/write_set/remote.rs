@@ -8,7 +8,7 @@
 //! large, the replica therefore keeps its copy in an [`EvaluationCache`], and requests only refer to it.
 //!
 //! ```text
-//! request  = digest | now | actor | writer ID | version | earlier rows | RMW
+//! request  = digest | now | writer ID | version | earlier rows | RMW
 //! earlier rows = 0 | length, rows
 //!             or 1 | newest version and digest of the cached copy
 //! response = CHANGED
@@ -97,7 +97,7 @@ impl WriteSet {
         let budget = entry.remote_budget_bytes.as_mut()?;
         *budget = budget.checked_sub(ROUND_TRIP_BYTES + row_bytes)?;
         let version = (env.version_after)(entry.current.newest_version());
-        let numbers = [entry.read_digest, env.now.0, env.actor, env.writer_id, version.hlc.0, version.node];
+        let numbers = [entry.read_digest, env.now.0, env.writer_id, version.hlc.0, version.node];
         let mut out = numbers.map(u64::to_le_bytes).concat();
         out.push(omits_rows.into());
         if omits_rows {
@@ -122,8 +122,7 @@ impl WriteSet {
         cache: &mut EvaluationCache,
     ) -> Result<Vec<u8>, Malformed> {
         let reader = &mut Reader::new(request);
-        let (digest, now, actor, writer_id) =
-            (reader.u64()?, UnixMillis(reader.u64()?), reader.u64()?, reader.u64()?);
+        let (digest, now, writer_id) = (reader.u64()?, UnixMillis(reader.u64()?), reader.u64()?);
         let version = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
         // Check the version too: the new rows must supersede element tombstones, which the digest omits.
         if record.digest() != digest || record.newest_version() >= version {
@@ -146,7 +145,7 @@ impl WriteSet {
             .ok_or(Malformed)?;
         let mut copy = WriteSet::default();
         copy.add_to_read_set(key, record);
-        let env = WriteSetEnv { now, actor, writer_id, version_after: &|_| version };
+        let env = WriteSetEnv { now, writer_id, version_after: &|_| version };
         let result = copy.apply_rmw(key, &rmw, &env);
         if should_cache {
             cache.insert(key, copy.entry_mut(key).current.clone());

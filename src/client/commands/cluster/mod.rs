@@ -124,9 +124,12 @@ thread_local! {
 
 /// The current view of the cluster, rebuilt only if its inputs have changed.
 pub fn view(cx: &SyncCommandContext<'_>) -> Rc<AdvertisedCluster> {
-    let (ring, topology) = (cx.node.ring(), cx.node.topology.load_full());
-    let members: Vec<&Member> =
-        topology.as_ref().as_ref().map(|topology| topology.current_members().collect()).unwrap_or_default();
+    let (ring, topology) = (cx.node.local_ring(), cx.node.topology.load_full());
+    let members: Vec<&Member> = topology
+        .as_ref()
+        .as_ref()
+        .map(|topology| topology.current_members().filter(|member| !cx.node.is_remote(member.id)).collect())
+        .unwrap_or_default();
     let is_member_up: Vec<bool> = members.iter().map(|member| cx.node.peers.is_up(member.id)).collect();
     let uses_tls = uses_tls(cx);
     let cache_key =

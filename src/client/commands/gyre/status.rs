@@ -39,6 +39,7 @@ pub fn status(node: &Node) -> Reply {
     fields.extend(tombstone_gc::status_fields(node));
     if let Some(topology) = (**topology).as_ref() {
         fields.extend(cluster_fields(topology));
+        fields.push(("datacenters", describe_datacenters(node, topology)));
         fields.push(("transition", describe_transition(node).map_or(Reply::Null, Reply::text)));
         let skews = &node.control_status.load().skews;
         let members = topology.members.values().map(|member| describe_member(node, &ring, member, skews));
@@ -166,6 +167,7 @@ fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) ->
         ("address", Reply::text(member.client_addr.to_string())),
         ("tls-port", number(u64::from(member.tls_port))),
         ("peer-address", Reply::text(member.peer_addr.to_string())),
+        ("datacenter", Reply::text(member.datacenter.as_str())),
         ("rack", member.rack.as_deref().map_or(Reply::Null, Reply::text)),
         ("state", Reply::text(state.map_or("unknown", MemberState::name))),
         ("up", Reply::Boolean(node.peers.is_up(member.id) && health != Some("failed"))),
@@ -235,6 +237,25 @@ fn ranges(ring: &Ring) -> Vec<(u16, u16, Vec<NodeId>)> {
         }
     }
     ranges
+}
+
+/// The size of each datacenter, and this node's replication to it.
+fn describe_datacenters(node: &Node, topology: &Topology) -> Reply {
+    let (layout, control) = (&topology.plan.layout, node.control_status.load());
+    let describe = |(name, node_count): (&str, usize)| {
+        let lag =
+            control.datacenters.iter().find(|other| other.name == name).map(|other| other.lag.as_secs_f64());
+        let queue = node.shipping_queue.status(name, node.now().mono);
+        Reply::map([
+            ("name", Reply::text(name)),
+            ("nodes", Reply::count(node_count)),
+            ("replication-factor", number(layout.factor(name).into())),
+            ("lag-seconds", lag.map_or(Reply::Null, Reply::Double)),
+            ("queued-bytes", number(queue.queued_bytes)),
+            ("shipped-bytes", number(queue.sent_bytes)),
+        ])
+    };
+    Reply::Array(layout.owner_counts().into_iter().map(describe).collect())
 }
 
 #[cfg(test)]

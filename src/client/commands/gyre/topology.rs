@@ -8,7 +8,7 @@ use gyre_cluster::control::ControlStatus;
 use gyre_cluster::gossip::Liveness;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::{Directive, Member, MemberState, Topology, TransitionPhase};
-use gyre_cluster::transition::{TransitionProgress, nodes_that_copy_data};
+use gyre_cluster::transition::{TransitionProgress, check_layout, nodes_that_copy_data};
 use gyre_commands::args::{is_keyword, number, parse_text};
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
@@ -34,11 +34,12 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
         [arg, member, dead_keyword] if is_keyword(arg, "LEAVE") && is_keyword(dead_keyword, "DEAD") => {
             leave(node, member, true)
         }
-        [arg, factor] if is_keyword(arg, "FACTOR") => update_topology(node, |topology, version| {
-            let factor = parse_text(factor).ok_or("the replication factor must be from 1 to 7")?;
-            let is_valid = topology.set_replication_factor(version, factor);
-            is_valid.then_some(()).ok_or_else(|| "the replication factor must be from 1 to 7".into())
-        }),
+        [arg, factor] if is_keyword(arg, "FACTOR") => set_factor(node, factor, None),
+        [arg, factor, datacenter] if is_keyword(arg, "FACTOR") => set_factor(node, factor, Some(datacenter)),
+        [arg, name] if is_keyword(arg, "LEAVE-DATACENTER") => remove_datacenter(node, name, false),
+        [arg, name, dead] if is_keyword(arg, "LEAVE-DATACENTER") && is_keyword(dead, "DEAD") => {
+            remove_datacenter(node, name, true)
+        }
         [arg, ref members @ ..] if is_keyword(arg, "RECOVER") && !members.is_empty() => {
             recover(node, members)
         }
@@ -68,21 +69,14 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
         }
         topology.set_directive(id, version, Directive::Leave { is_dead });
         let desired_layout = topology.desired_layout();
-        let (owners_left, factor) = (desired_layout.owners.len(), desired_layout.replication_factor);
-        if owners_left == 0 {
+        if desired_layout.owners.is_empty() {
             return Err("the last node cannot leave the cluster".into());
         }
-        if owners_left < usize::from(factor) && owners_left < topology.plan.layout.owners.len() {
-            // Without a majority, neither remedy that the next message suggests is possible.
-            if let Some(reason) = missing_majority_reason(node, topology) {
-                return Err(reason);
-            }
-            return Err(format!(
-                "too few nodes would remain ({owners_left}) for {factor} replicas of each key: add a node first, \
-                 or lower the replication factor"
-            ));
+        if !topology.plan.layout.owners.contains_key(&id) {
+            return Ok(());
         }
-        Ok(())
+        check_layout(&topology.plan.layout, &desired_layout)
+            .map_err(|reason| missing_majority_reason(node, topology).unwrap_or_else(|| reason.to_string()))
     })
 }
 
@@ -301,6 +295,7 @@ fn status(node: &Node) -> Reply {
         Some(Reply::map([
             ("id", Reply::text(member.id.to_string())),
             ("address", Reply::text(member.client_addr.to_string())),
+            ("datacenter", Reply::text(member.datacenter.clone())),
             ("state", Reply::text(state.name())),
             ("up", Reply::Boolean(member.id == node.id || node.peers.is_up(member.id))),
             ("percent", number(progress.percent().into())),
@@ -323,4 +318,70 @@ fn status(node: &Node) -> Reply {
         ("requested-replication-factor", number(u64::from(desired_layout.replication_factor))),
         ("nodes", Reply::Array(nodes.collect())),
     ])
+}
+
+/// `GYRE TOPOLOGY FACTOR factor [datacenter]`.
+fn set_factor(node: &Node, factor: &[u8], datacenter: Option<&[u8]>) -> CommandResult {
+    update_topology(node, |topology, version| {
+        let factor = parse_text(factor).unwrap_or(0);
+        let is_valid = match datacenter.map(String::from_utf8_lossy) {
+            Some(name) => find_datacenter(topology, &name)
+                .map(|_| topology.set_datacenter_factor(&name, version, factor))?,
+            None => topology.set_replication_factor(version, factor),
+        };
+        is_valid.then_some(()).ok_or("the replication factor must be from 1 to 7")?;
+        check_layout(&topology.plan.layout, &topology.desired_layout()).map_err(|reason| reason.to_string())
+    })
+}
+
+/// `GYRE TOPOLOGY LEAVE-DATACENTER name [DEAD]`. Forces a recovery if a lost datacenter leaves no majority.
+fn remove_datacenter(node: &Node, name: &[u8], is_dead: bool) -> CommandResult {
+    update_topology(node, |topology, version| {
+        let members = find_datacenter(topology, &String::from_utf8_lossy(name))?;
+        let is_up = |id: NodeId| id == node.id || node.peers.is_up(id);
+        if let Some(Member { client_addr, .. }) = topology
+            .current_members()
+            .find(|member| members.contains(&member.id) && is_up(member.id) == is_dead)
+        {
+            return Err(match is_dead {
+                true => format!(
+                    "the datacenter is not lost: {client_addr} is responding. Decommission it instead"
+                ),
+                false => format!(
+                    "{client_addr} is not responding. Start it, or stop the whole datacenter and remove it as lost"
+                ),
+            });
+        }
+        let (owners, desired) = (&topology.plan.layout.owners, topology.desired_layout());
+        let others = || owners.keys().filter(|id| !members.contains(id));
+        if !others().any(|id| desired.owners.contains_key(id)) {
+            return Err(
+                "the last datacenter cannot leave the cluster: the others, if any, are joining or leaving"
+                    .into(),
+            );
+        }
+        if is_dead && 2 * others().count() <= owners.len() {
+            _ = topology.force_recovery(&members, version);
+        }
+        members
+            .into_iter()
+            .for_each(|id| _ = topology.set_directive(id, version, Directive::Leave { is_dead }));
+        Ok(())
+    })
+}
+
+/// The members of the datacenter `name`.
+fn find_datacenter(topology: &Topology, name: &str) -> Result<BTreeSet<NodeId>, String> {
+    let members = BTreeSet::from_iter(
+        topology.current_members().filter(|member| member.datacenter == name).map(|member| member.id),
+    );
+    let known = || {
+        Vec::from_iter(BTreeSet::from_iter(topology.current_members().map(|member| &member.datacenter[..])))
+            .join(", ")
+    };
+    if members.is_empty() {
+        Err(format!("unknown datacenter {name:?}: the cluster has {}", known()))
+    } else {
+        Ok(members)
+    }
 }

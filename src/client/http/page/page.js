@@ -103,6 +103,10 @@ function nodeCells(node, index) {
   return {
     node: element("span", { title: `${node.id}, version ${node.version}` }, dot, name),
     state: element("strong", { className: stateClass(node.state) }, node.state, ...progress),
+    datacenter: [
+      node.datacenter,
+      ...(load?.datacenter_lags ?? []).map(([other, lag]) => `lag to ${other} ${lag.toFixed(2)} s`),
+    ].join(", "),
     owns: formatPercent(node.ownership_percent),
     "calls/s": formatCount(load && traffic.per_second),
     p99: formatMicros(traffic.p99_us),

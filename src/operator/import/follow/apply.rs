@@ -133,7 +133,7 @@ impl Applier {
         for item in open().map_err(to_error)? {
             match item.map_err(to_error)? {
                 FileItem::Library(source) => {
-                    retry(|| load_library(&self.target, &source, &mut self.summary))?
+                    retry(|| load_library(&self.target, &source, &mut self.summary))?;
                 }
                 FileItem::Entry(entry) if self.shard.includes_db(entry.db) => {
                     queue_entry(&mut self.sink, &mut self.summary, &entry, entry.expiry_ms)?;

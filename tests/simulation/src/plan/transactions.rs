@@ -11,6 +11,11 @@ use crate::random::{Random, mix};
 use crate::transactions::TransactionSettings;
 
 impl RunPlan {
+    /// Whether transfers also write a JSON document and a Bloom filter.
+    pub(crate) fn has_documents(&self) -> bool {
+        self.seed % 5 == 2
+    }
+
     /// Whether some transactions rewrite whole collections, in small chunks. In a sloppy quorum, that would discard
     /// concurrent additions. Its duration follows the size of the collection, so it has no latency bound.
     pub(crate) fn has_bulk_writes(&self) -> bool {

@@ -42,9 +42,8 @@ pub(super) struct CommitPoint {
 }
 
 impl Step {
-    pub(super) fn new(id: u64, program: Program, has_bulk_writes: bool) -> Step {
-        let (transaction, observed) =
-            (Rc::new(program.transaction(id, has_bulk_writes)), Observations::default());
+    pub(super) fn new(id: u64, program: Program, plan: &crate::plan::RunPlan) -> Step {
+        let (transaction, observed) = (Rc::new(program.transaction(id, plan)), Observations::default());
         Step { id, program, transaction, may_have_effect: false, commit: None, status: None, observed }
     }
 

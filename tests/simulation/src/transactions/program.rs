@@ -200,11 +200,13 @@ impl Program {
         }
     }
 
-    /// The program's [commands](Program::commands) as a transaction. If `has_bulk_writes`, some transfers also
+    /// The program's [commands](Program::commands) as a transaction. If the plan has bulk writes, some transfers also
     /// overwrite their ledgers with a copy, before or after they add to them.
-    pub(super) fn transaction(self, id: u64, has_bulk_writes: bool) -> Transaction {
+    pub(super) fn transaction(self, id: u64, plan: &crate::plan::RunPlan) -> Transaction {
         let mut lines = self.commands(id);
-        if let (Program::Transfer { from, to, .. }, true, variant @ 0..2) = (self, has_bulk_writes, id % 8) {
+        if let (Program::Transfer { from, to, .. }, true, variant @ 0..2) =
+            (self, plan.has_bulk_writes(), id % 8)
+        {
             for account in [from, to].into_iter().filter(|account| is_ledger_a_set(*account)) {
                 let ledger = key_name(FIRST_LEDGER + account);
                 lines.insert(
@@ -212,6 +214,15 @@ impl Program {
                     format!("SUNIONSTORE {ledger} {ledger}"),
                 );
             }
+        }
+        if plan.has_documents()
+            && matches!(self, Program::Transfer { from: 0, .. } | Program::Transfer { to: 0, .. })
+        {
+            lines.extend([
+                "JSON.SET document $ [] NX".into(),
+                format!("JSON.ARRAPPEND document $ {id}"),
+                format!("BF.INSERT filter ERROR 1e-9 ITEMS {id}"),
+            ]);
         }
         let mut transaction = Transaction::default();
         for (command, args) in lines.iter().map(|line| parse_command(line)) {
@@ -276,7 +287,7 @@ fn read_command(key: usize) -> String {
 }
 
 /// Removes one RESP2 reply from the start of `bytes`. No value of this workload contains a line break.
-fn decode_reply(bytes: &mut &[u8]) -> Reply {
+pub(super) fn decode_reply(bytes: &mut &[u8]) -> Reply {
     let mut next_line = || {
         let (line, rest) = bytes.split_at(bytes.iter().position(|&byte| byte == b'\r').expect("a line ends"));
         *bytes = &rest[2..];
@@ -285,6 +296,7 @@ fn decode_reply(bytes: &mut &[u8]) -> Reply {
     let header = next_line();
     match (header[0], parse_i64(&header[1..])) {
         (b':', Some(number)) => Reply::Integer(number),
+        (b'+', _) => Reply::Ok,
         (b'$', Some(-1)) => Reply::Null,
         (b'$', _) => Reply::Bulk(next_line().to_vec()),
         (b'*', Some(count)) => Reply::Array((0..count).map(|_| decode_reply(bytes)).collect()),

@@ -67,9 +67,17 @@ impl RowRequests {
 }
 
 impl CommitOp {
+    fn must_ship(&self, cx: &Context<'_>) -> bool {
+        !self.is_shipped()
+            && self.key_progress.first().is_some_and(|progress| cx.must_ship(&progress.replicas))
+    }
+
     /// Starts the apply phase of a committed transaction.
     pub(super) fn begin_apply(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Applying(cx.now.mono);
+        if self.must_ship(cx) && !self.has_bulk_writes() {
+            cx.ship_transaction(&self.parts);
+        }
         let local_node = cx.env.config.node;
         if self.members.is_some()
             && self.participants.get(&local_node).is_none_or(|state| *state == ParticipantState::NoIntent)
@@ -253,6 +261,9 @@ impl CommitOp {
     /// only if the rows have been applied by all participants that had prepared when *commit* was proposed. A
     /// participant that still holds the intent may need the records to learn the decision.
     pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
+        if self.must_ship(cx) && self.has_bulk_writes() {
+            cx.env.record_shipping_gap(cx.now);
+        }
         self.store_missing_hints(cx);
         self.notify_unreachable(cx);
         let has_applied = |node: &NodeId| self.participants.get(node) == Some(&ParticipantState::Applied);

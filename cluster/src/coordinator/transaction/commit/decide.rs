@@ -250,6 +250,7 @@ impl CommitOp {
             self.prepared_at_proposal.push(node);
         }
         self.has_yielded |= matches!(body, ResponseBody::Failed(Reason::Busy));
+        self.has_failed_validation |= matches!(body, ResponseBody::Conflict);
         let is_in_doubt = matches!(body, ResponseBody::Failed(Reason::BlockedByIntent));
         for progress in &mut self.key_progress {
             let Some(index) = progress.participant_index(node) else { continue };

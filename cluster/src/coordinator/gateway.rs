@@ -1,0 +1,209 @@
+//! The receiving side of [log shipping](crate::shipping).
+//!
+//! The gateway orders the writes by version, and commits the oldest ones as one local transaction, which validates
+//! no digests. The locks of that transaction make a shipped transaction atomic, and keep the replicas of a hot key
+//! equal for the next compare-and-set. As with the dependency checks of COPS (Lloyd et al. 2011), a shipped transaction
+//! waits until its keys have the rows that it has read.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use gyre_storage::{Hlc, Version};
+use slab::Slab;
+
+use super::Coordinator;
+use super::operation::{Action, AnyOperation};
+use super::shell::{LinkId, OpId, Shell, Tag};
+use crate::level::Consistency;
+use crate::message::{Message, Reason, RequestId};
+use crate::outcome::Outcome;
+use crate::shipping::decode_batch;
+use crate::time::{MonoMicros, Now};
+use crate::transaction::TransactionPart;
+
+/// Batches are rejected while the waiting writes take this much memory.
+const WAITING_BYTES_MAX: usize = 32 << 20;
+/// A commit takes no further write once it has reached one of these limits.
+const COMMIT_WRITES_MAX: usize = 4_096;
+const COMMIT_KEYS_MAX: usize = 512;
+const COMMIT_BYTES_MAX: usize = 1 << 20;
+/// After this long without progress, the predecessors of the waiting writes are assumed to be in a gap.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(4);
+/// After this long without progress, the gateway gives up, so that an unavailable key does not block all others.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
+const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(1);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// The newest version of a write, and its position in the order of arrival.
+type WriteId = (Version, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct Gateway {
+    /// Each write, with its index in `batches`.
+    waiting: BTreeMap<WriteId, (Vec<TransactionPart>, usize)>,
+    waiting_bytes: usize,
+    arrival_count: u64,
+    batches: Slab<ReceivedBatch>,
+    /// The writes of the commit in progress.
+    committing: Vec<WriteId>,
+    /// The result of that commit.
+    outcome: Option<Outcome>,
+    retry_id: Option<RequestId>,
+    retry_at: MonoMicros,
+    /// If a commit lacks a predecessor, the next one is limited to the older half of its writes.
+    writes_max: Option<usize>,
+    progressed_at: MonoMicros,
+    /// The writes up to this position in the order of arrival no longer wait for their predecessors.
+    overdue_count: u64,
+}
+
+#[derive(Debug)]
+struct ReceivedBatch {
+    link: LinkId,
+    request: RequestId,
+    waiting_count: usize,
+    has_gap: bool,
+}
+
+fn memory_bytes(parts: &[TransactionPart]) -> usize {
+    parts.iter().map(|part| size_of::<TransactionPart>() + part.key().key.len() + part.rows.bytes()).sum()
+}
+
+impl Gateway {
+    pub(super) fn on_outcome(&mut self, outcome: Outcome) {
+        assert!(self.outcome.replace(outcome).is_none(), "a gateway runs one commit at a time");
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<MonoMicros> {
+        (self.outcome.is_some() || self.committing.is_empty() && !self.waiting.is_empty())
+            .then_some(self.retry_at)
+    }
+
+    /// Chooses the writes of the next commit, and merges their rows by key.
+    fn next_commit(&mut self) -> Vec<TransactionPart> {
+        let (mut merged, mut bytes) = (BTreeMap::<_, TransactionPart>::new(), 0);
+        for (id, (parts, _)) in self.waiting.iter().take(self.writes_max.unwrap_or(COMMIT_WRITES_MAX)) {
+            for part in parts {
+                let (key, predecessor) =
+                    (part.key(), if id.1 > self.overdue_count { part.predecessor } else { Hlc::ZERO });
+                let append = |earlier: &mut TransactionPart| {
+                    if predecessor > earlier.rows.newest_version().hlc {
+                        earlier.predecessor = earlier.predecessor.max(predecessor);
+                    }
+                    part.rows.for_each_row(key, |row| earlier.rows.add(row));
+                };
+                merged
+                    .entry((key.hash64(), key.db, key.key))
+                    .and_modify(append)
+                    .or_insert_with(|| TransactionPart { predecessor, ..part.clone() });
+            }
+            self.committing.push(*id);
+            bytes += memory_bytes(parts);
+            if merged.len() >= COMMIT_KEYS_MAX || bytes >= COMMIT_BYTES_MAX {
+                break;
+            }
+        }
+        merged.into_values().collect()
+    }
+
+    /// Removes `writes`, and replies to the batches that are now complete.
+    fn finish(&mut self, shell: &mut dyn Shell, now: MonoMicros, writes: &[WriteId], is_committed: bool) {
+        (self.progressed_at, self.writes_max) = (now, None);
+        for (parts, index) in writes.iter().filter_map(|id| self.waiting.remove(id)) {
+            self.waiting_bytes -= memory_bytes(&parts);
+            let batch = self.batches.get_mut(index).expect("a batch outlives its writes");
+            batch.has_gap |= !is_committed;
+            batch.waiting_count -= 1;
+            if batch.waiting_count == 0 {
+                let ReceivedBatch { link, request, has_gap, .. } = self.batches.remove(index);
+                shell.respond(
+                    link,
+                    &if has_gap { Message::Conflict { request } } else { Message::Applied { request } },
+                );
+            }
+        }
+    }
+}
+
+impl Coordinator {
+    pub(super) fn serve_shipment(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        (link, request): (LinkId, RequestId),
+        bytes: &[u8],
+    ) {
+        let gateway = &mut self.gateway;
+        if gateway.waiting_bytes >= WAITING_BYTES_MAX {
+            return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
+        }
+        let Ok(writes) = decode_batch(bytes) else {
+            return shell.respond(link, &Message::Conflict { request });
+        };
+        if gateway.waiting.is_empty() {
+            gateway.progressed_at = now.mono;
+        }
+        let index = gateway.batches.insert(ReceivedBatch {
+            link,
+            request,
+            waiting_count: writes.len(),
+            has_gap: false,
+        });
+        for parts in writes {
+            let version =
+                parts.iter().map(|part| part.rows.newest_version()).fold(Version::ZERO, Version::max);
+            gateway.arrival_count += 1;
+            gateway.waiting_bytes += memory_bytes(&parts);
+            gateway.waiting.insert((version, gateway.arrival_count), (parts, index));
+        }
+        self.advance_gateway(shell, now);
+    }
+
+    pub(super) fn advance_gateway(&mut self, shell: &mut dyn Shell, now: Now) {
+        if let Some(outcome) = self.gateway.outcome.take() {
+            self.on_gateway_commit(shell, now, &outcome);
+        }
+        if self.gateway.next_deadline().is_some_and(|at| at <= now.mono) {
+            let (parts, retry_id) = (self.gateway.next_commit(), self.gateway.retry_id.take());
+            self.commit(
+                shell,
+                now,
+                Tag(0),
+                parts,
+                (Consistency::LocalQuorum, Consistency::LocalQuorum),
+                true,
+                retry_id,
+            );
+        }
+    }
+
+    /// Applying rows twice is harmless, so a commit with an unknown outcome is repeated too.
+    fn on_gateway_commit(&mut self, shell: &mut dyn Shell, now: Now, outcome: &Outcome) {
+        let (writes, stall) =
+            (std::mem::take(&mut self.gateway.committing), now.mono.since(self.gateway.progressed_at));
+        let gateway = &mut self.gateway;
+        match *outcome {
+            Outcome::Committed => return gateway.finish(shell, now.mono, &writes, true),
+            _ if stall >= COMMIT_TIMEOUT => {
+                gateway.finish(shell, now.mono, &Vec::from_iter(gateway.waiting.keys().copied()), false);
+            }
+            Outcome::Aborted { retry_id, .. } => {
+                let attempt = self.operations.operation(OpId::of_request(retry_id).0);
+                if !matches!(attempt, Some(AnyOperation::Commit(commit)) if commit.has_failed_validation()) {
+                    (gateway.retry_id, gateway.retry_at) = (Some(retry_id), now.mono + CONFLICT_RETRY_DELAY);
+                    return;
+                }
+                gateway.writes_max = Some(writes.len() / 2).filter(|half| *half > 0);
+                if stall >= PREDECESSOR_TIMEOUT {
+                    gateway.overdue_count = gateway.arrival_count;
+                } else if gateway.writes_max.is_none() {
+                    gateway.retry_at = now.mono + RETRY_DELAY.max(stall / 8);
+                }
+            }
+            _ => gateway.retry_at = now.mono + RETRY_DELAY.max(stall / 8),
+        }
+        if let Outcome::Aborted { retry_id, .. } = *outcome {
+            self.execute_action(shell, now, OpId::of_request(retry_id).0, Action::Remove);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The sending side of [log shipping](crate::shipping).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gyre_storage::{Hlc, Record, Row};
+
+use super::Coordinator;
+use super::context::{Context, CoordinatorState};
+use super::operation::{AnyOperation, Origin};
+use super::replicas::Replicas;
+use super::rmw_buf::NO_KEY;
+use super::rpc::ShipOp;
+use super::shell::Shell;
+use crate::node::NodeId;
+use crate::ring::Ring;
+use crate::shipping::{ShippedRows, encode_write};
+use crate::time::{MonoMicros, Now};
+use crate::transaction::TransactionPart;
+
+/// The interval between two batches. It limits how often a gateway locks a hot key.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// This many nodes share a gateway, which can commit their interdependent transactions together.
+const SENDERS_PER_GATEWAY: usize = 4;
+
+impl Context<'_> {
+    /// Whether a write to `replicas` leaves out other datacenters.
+    pub(super) fn must_ship(&self, replicas: &Replicas) -> bool {
+        self.env.has_datacenters() && !replicas.is_global()
+    }
+
+    /// Queues `row`, which is being written to `replicas`, for the other datacenters. Returns whether there are any.
+    #[inline]
+    pub(super) fn ship_row(&self, replicas: &Replicas, row: &Row<'_>) -> bool {
+        self.must_ship(replicas).then(|| self.ship(&[(row.key, &Record::from_row(row), Hlc::ZERO)])).is_some()
+    }
+
+    /// Queues the rows of a committed transaction. They include the effects of earlier transactions on the same keys,
+    /// which would appear in part if this one overtook them.
+    pub(super) fn ship_transaction(&self, parts: &[TransactionPart]) {
+        let written = parts.iter().filter(|part| part.is_write());
+        self.ship(&Vec::from_iter(written.map(|part| (part.key(), &part.rows, part.predecessor))));
+    }
+
+    fn ship(&self, parts: &[ShippedRows<'_>]) {
+        let (config, write) = (&self.env.config, encode_write(parts));
+        for remote in
+            self.env.global_ring.datacenters().iter().filter(|other| other.name != config.datacenter)
+        {
+            if !write
+                .as_ref()
+                .is_some_and(|write| config.shipping_queue.push(&remote.name, write, self.now.mono))
+            {
+                self.env.record_shipping_gap(self.now);
+            }
+        }
+    }
+}
+
+impl CoordinatorState {
+    /// Leaves a write that has just been stored to anti-entropy.
+    pub(super) fn record_shipping_gap(&self, now: Now) {
+        if self.has_datacenters() {
+            self.config.shipping_queue.record_gap(self.clock.mark(now.wall));
+        }
+    }
+
+    fn choose_gateway(&self, remote: &Ring) -> Option<NodeId> {
+        let first =
+            self.ring.members().partition_point(|node| *node < self.config.node) / SENDERS_PER_GATEWAY;
+        remote
+            .members()
+            .iter()
+            .copied()
+            .cycle()
+            .skip(first)
+            .take(remote.members().len())
+            .find(|node| self.accepts_writes(*node))
+    }
+}
+
+impl Coordinator {
+    pub(super) fn next_shipment(&self) -> Option<MonoMicros> {
+        (self.env.config.is_shipper && self.env.has_datacenters()).then(|| self.shipped_at + BATCH_INTERVAL)
+    }
+
+    pub(super) fn ship_batches(&mut self, shell: &mut dyn Shell, now: Now) {
+        if self.next_shipment().is_none_or(|at| now.mono < at) {
+            return;
+        }
+        self.shipped_at = now.mono;
+        for datacenter in Arc::clone(&self.env.global_ring).datacenters() {
+            while self.overload_error().is_none()
+                && let Some(gateway) = self.env.choose_gateway(&datacenter.ring)
+                && let Some((attempt, bytes)) =
+                    self.env.config.shipping_queue.next_batch(&datacenter.name, gateway, now.mono)
+            {
+                let ship = ShipOp::new(gateway, attempt, bytes);
+                self.start_operation(shell, now, Origin::Background, NO_KEY, AnyOperation::Ship(ship));
+            }
+        }
+    }
+}
