@@ -28,7 +28,7 @@ ENTRIES ?= 3
 # The fault scenarios that `make blackbox` runs, as test name filters: one for each kind of fault, and the
 # history checker. `make faults` runs them all.
 FAULTS = bit_rot::a_single_node clocks:: disk::deleting_keys frozen::a_frozen_node history::append history::bank \
-	history::counter despite_crashes_and_partitions when_nodes_are_killed_in_a_loop
+	history::counter datacenters despite_crashes_and_partitions when_nodes_are_killed_in_a_loop
 # The latest release. `make upgrade` tests an upgrade from that release to this build, so the two must have
 # the same data and network formats. The formats have changed since version 1.0.0, so `make upgrade` will not
 # work until 2.0.0 has been released.
@@ -174,6 +174,7 @@ bench: build ## compare Gyre's performance with that of redis-server and Valkey,
 	python3 benches/applications.py --binary $(GYRE)
 	python3 benches/frameworks.py --binary $(GYRE)
 	python3 benches/tails.py --binary $(GYRE)
+	python3 benches/datacenters.py --binary $(GYRE)
 
 static: build ## build a statically linked server in target/static
 	$(WITH_ROCKSDB) packaging/static.sh $(STATIC)

@@ -22,6 +22,7 @@ mod collections;
 mod compaction;
 mod concurrency;
 mod consumers;
+mod datacenters;
 mod disks;
 mod durability;
 mod eviction;

@@ -23,6 +23,7 @@
 mod bit_rot;
 mod cart;
 mod clocks;
+mod datacenters;
 mod disk;
 mod drift;
 mod frozen;

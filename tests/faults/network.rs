@@ -87,12 +87,18 @@ impl Network {
 
     /// Starts a cluster with one node in each namespace, all with `flags`, and waits for it to bootstrap.
     pub(crate) fn cluster(&self, flags: &[&str]) -> Cluster {
+        self.datacenters(self.namespaces.len(), flags)
+    }
+
+    /// Like [`Network::cluster`], with `size` consecutive nodes in each datacenter.
+    pub(crate) fn datacenters(&self, size: usize, flags: &[&str]) -> Cluster {
         let required_flags = ["--cluster-secret", "between namespaces", "--protected-mode", "no"];
         Cluster::start_with_node_factory(
             self.namespaces.len(),
             &[&required_flags, flags].concat(),
             |index, dir: &Path, name: &str| {
                 Node::in_namespace(&self.namespaces[index], address(self.subnet, host_byte(index)), dir, name)
+                    .in_datacenter(index / size)
             },
         )
     }

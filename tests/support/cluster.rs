@@ -55,8 +55,10 @@ impl Cluster {
 
     /// Waits until every node is running, knows all other nodes, and reports them as up.
     pub(crate) fn wait_until_ready(&mut self) {
-        let count = self.nodes.len();
-        for node in &mut self.nodes {
+        let local_count =
+            |node: &Node| self.nodes.iter().filter(|other| other.datacenter() == node.datacenter()).count();
+        let counts = Vec::from_iter(self.nodes.iter().map(local_count));
+        for (node, count) in self.nodes.iter_mut().zip(counts) {
             node.client_when_ready();
             let expected_info = ("ok".to_string(), count);
             eventually(&format!("the node at {} belongs to a cluster of {count}", node.address()), || {

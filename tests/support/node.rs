@@ -100,6 +100,17 @@ impl Node {
         self.start(&flags.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
+    /// Places the node in the datacenter `dc1` for index 0, and so on.
+    pub(crate) fn in_datacenter(mut self, index: usize) -> Node {
+        self.set_environment("GYRE_DATACENTER", &format!("dc{}", index + 1));
+        self
+    }
+
+    /// The datacenter from [`Node::in_datacenter`].
+    pub(crate) fn datacenter(&self) -> Option<&String> {
+        self.environment.iter().find(|(name, _)| name == "GYRE_DATACENTER").map(|(_, value)| value)
+    }
+
     /// Sets an environment variable for all later starts.
     pub(crate) fn set_environment(&mut self, name: &str, value: &str) {
         self.environment.push((name.to_string(), value.to_string()));

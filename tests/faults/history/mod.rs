@@ -50,6 +50,8 @@ enum Fault {
 
 struct Scenario {
     node_count: usize,
+    /// If set, datacenters of this many nodes are connected by slow, lossy links.
+    datacenter_size: Option<usize>,
     /// The arguments of `CONSISTENCY`, or `None` for the server's default.
     level: Option<&'static str>,
     /// Faults and their durations in milliseconds. Each round injects all of them, one at a time, in random
@@ -64,6 +66,7 @@ struct Scenario {
 /// chance that a crash falls between the two phases of a commit.
 const STRICT_CRASHES: Scenario = Scenario {
     node_count: 3,
+    datacenter_size: None,
     level: Some("QUORUM STRICT"),
     faults: &[
         (Kill, 500),
@@ -83,6 +86,7 @@ const STRICT_CRASHES: Scenario = Scenario {
 /// timeout.
 const STRICT_PARTITIONS: Scenario = Scenario {
     node_count: 5,
+    datacenter_size: None,
     level: Some("QUORUM STRICT"),
     faults: &[
         (Kill, 500),
@@ -99,6 +103,7 @@ const STRICT_PARTITIONS: Scenario = Scenario {
 /// a plain GET may miss a write while fallbacks are in use.
 const SLOPPY_SINGLE_FAULTS: Scenario = Scenario {
     node_count: 5,
+    datacenter_size: None,
     level: None,
     faults: &[(Kill, 0), (Kill, 1500), (Restart, 0), (Restart, 1000), (Freeze, 500), (Freeze, 2500)],
     permitted_anomalies: &[Anomaly::StaleRead, Anomaly::NonMonotonicRead],
@@ -109,7 +114,9 @@ impl Scenario {
         let needs_network = self.faults.iter().any(|(fault, _)| matches!(fault, Partition));
         let network = needs_network.then(|| Network::start(self.node_count)).flatten();
         let mut cluster = match &network {
-            Some(network) => network.cluster(PRODUCTION_TIMEOUTS),
+            Some(network) => {
+                network.datacenters(self.datacenter_size.unwrap_or(self.node_count), PRODUCTION_TIMEOUTS)
+            }
             None if needs_network => return,
             None => Cluster::start_with(self.node_count, PRODUCTION_TIMEOUTS),
         };
@@ -136,6 +143,10 @@ impl Scenario {
             // still stopped. Otherwise `thread::scope` would wait for them forever.
             let injection_result = panic::catch_unwind(AssertUnwindSafe(|| {
                 for (fault, duration_ms) in schedule {
+                    network
+                        .iter()
+                        .filter(|_| self.datacenter_size.is_some())
+                        .for_each(|network| crate::datacenters::connect(network, 3));
                     thread::sleep(FAULT_FREE_TIME);
                     let shuffled_nodes = rng.shuffled((0..self.node_count).collect());
                     println!(
@@ -212,4 +223,9 @@ fn long_histories_are_serializable() {
     for scenario in [STRICT_CRASHES, STRICT_PARTITIONS, SLOPPY_SINGLE_FAULTS] {
         scenario.run(2, LONG_RUN_ROUNDS);
     }
+}
+
+#[test]
+fn histories_at_strict_quorum_are_serializable_across_datacenters() {
+    Scenario { node_count: 6, datacenter_size: Some(3), ..STRICT_PARTITIONS }.run(1, 1);
 }
