@@ -129,7 +129,8 @@ class Servers:
 class GyreCluster(Servers):
     """A Gyre cluster (three nodes by default) on loopback, in a temporary directory. All nodes are seeds."""
 
-    def __init__(self, binary, nodes=3, extra_flags=()):
+    def __init__(self, binary, nodes=3, extra_flags=(), datacenters=1):
+        self.datacenters = datacenters
         self.binary = os.path.abspath(binary)
         self.extra_flags = list(extra_flags)
         self.directory = tempfile.mkdtemp(prefix="gyre-compat-")
@@ -150,6 +151,8 @@ class GyreCluster(Servers):
         # Use two workers by default, so that communication between workers is tested even on a machine with
         # few cores.
         command += [] if "--workers" in self.extra_flags else ["--workers", "2"]
+        if self.datacenters > 1:
+            command += ["--datacenter", f"dc{index * self.datacenters // len(self.ports) + 1}"]
         self.processes[index] = Process(command, os.path.join(self.directory, f"node{index}.log"))
 
     def add_node(self):
@@ -189,7 +192,7 @@ class GyreCluster(Servers):
         for index, process in enumerate(self.processes):
             if not process.running():
                 raise RuntimeError(f"node {index} exited with status {process.child.returncode}")
-        return all(is_cluster_ready(address, len(self.ports)) for address in self.addresses)
+        return all(is_cluster_ready(address, len(self.ports) // self.datacenters) for address in self.addresses)
 
     def logs(self):
         """The last log lines of every node."""
