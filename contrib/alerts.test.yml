@@ -48,3 +48,12 @@ tests:
         eval_time: 37h
         exp_samples:
           - {labels: '{job="faulty"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'gyre_datacenter_lag_seconds{instance="healthy", datacenter="west"}', values: '0.1x5'}
+      - {series: 'gyre_datacenter_lag_seconds{instance="faulty", datacenter="west"}', values: '0+60x5'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{instance="faulty"}', value: 1}

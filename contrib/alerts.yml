@@ -110,3 +110,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is dropping siblings (concurrently written values)"
           description: Clients write with VC.SET but do not merge the siblings. Fix the application. See docs/siblings.md.
+
+      - alert: GyreDatacenterLagging
+        expr: gyre_datacenter_lag_seconds > 60
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is out of sync with the datacenter {{ $labels.datacenter }}"
+          description: Check the link and that datacenter's nodes. Recent writes exist on one side only. See docs/datacenters.md.
