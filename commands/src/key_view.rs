@@ -4,6 +4,7 @@
 //! 128-bit number (`raw`). For a hash field, or a member of a set or sorted set, that number is a hash of the
 //! name. For a list element or a stream entry, it determines the element's place in the order.
 
+mod batches;
 mod fields;
 mod increments;
 mod overlay;

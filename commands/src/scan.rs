@@ -87,14 +87,16 @@ fn scan(
         )
     };
     let (mut elements, mut reply_items) = (elements.peekable(), Vec::new());
-    let (mut examined_count, mut last_cursor) = (0, 0);
-    while let Some(element) =
-        elements.next_if(|next| examined_count < count || cursor_of(next) == last_cursor)
-    {
+    let (mut examined_count, mut last_cursor, mut bytes) = (0, 0, 0);
+    while let Some(element) = elements.next_if(|next| {
+        examined_count < count && (length <= SINGLE_CALL_LEN_MAX || !key.is_batch_full(bytes))
+            || cursor_of(next) == last_cursor
+    }) {
         (examined_count, last_cursor) = (examined_count + 1, cursor_of(&element));
         if !element.is_expired(key.now())
             && options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name()))
         {
+            bytes += element.content().len() + size_of::<Reply>();
             reply_items.push(Reply::bulk(element.name()));
             reply_items.extend(options.has_values.then(|| value_of(&element)).flatten().map(Reply::Bulk));
         }

@@ -267,7 +267,9 @@ fn a_group_reads_a_large_stream_in_parts_and_drops_a_consumer_in_bulk() {
         let mut streams = client.run(&format!("XREADGROUP GROUP g {consumer} STREAMS s >")).array();
         streams.remove(0).array().remove(1).array().len()
     });
-    assert_eq!(first + second, LEN);
+    assert!(first > 0 && first + second <= LEN);
+    let claimed = client.run("XAUTOCLAIM s g a 0 0 COUNT 9999999 JUSTID").array().remove(1);
+    assert_eq!(claimed.array().len(), first);
     assert_eq!(client.run("XGROUP DELCONSUMER s g a").integer().try_into(), Ok(first));
     assert_eq!(client.run("XPENDING s g").array().remove(0).integer().try_into(), Ok(second));
     assert_eq!(client.run("XINFO CONSUMERS s g").array().len(), 1);

@@ -33,7 +33,11 @@ fn group_to_rdb(key: &KeyView, group: &Group) -> rdb::ConsumerGroup {
     let mut consumers = group.consumers(key);
     let mut consumer_indexes: BTreeMap<Vec<u8>, usize> =
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
-    let pending = group.all_pending(key, Id::ZERO).map(|pending| {
+    let pending = group.all_pending(key, Id::ZERO).map(|mut pending| {
+        // This version of the format has no released entries. The delivery time still lets any consumer claim the entry.
+        if let Some(first) = consumers.first().filter(|_| pending.is_released()) {
+            pending.consumer.clone_from(&first.name);
+        }
         let consumer = *consumer_indexes.entry(pending.consumer).or_insert_with_key(|name| {
             // The pending entry's consumer no longer exists. This happens if one side of a network partition
             // deleted the consumer while the other side delivered the entry to that consumer. In an RDB file,

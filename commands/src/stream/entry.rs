@@ -91,3 +91,8 @@ pub(super) fn last_id(key: &KeyView) -> Option<Id> {
     let last_index = key.len(ElementKind::StreamEntry).checked_sub(1)?;
     key.iter(ElementKind::StreamEntry, last_index).next().map(id_of)
 }
+
+/// The size of the entry `id` in bytes, or 1 if it has been deleted.
+pub(super) fn size(key: &KeyView, id: Id) -> usize {
+    key.with_element(element_id(id), |entry| entry.content().len()).unwrap_or(1)
+}

@@ -338,6 +338,9 @@ fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let mut consumer = touch_consumer(key, &group, consumer);
     let (mut claimed_entries, mut deleted_ids, mut attempts_left) =
         (Vec::new(), Vec::new(), count.saturating_mul(CANDIDATES_PER_ENTRY));
+    attempts_left = key.limit_count(attempts_left, || {
+        group.all_pending(key, start).map(|pending| super::entry::size(key, pending.id))
+    });
     let candidates: Vec<PendingEntry> =
         group.all_pending(key, start).take(attempts_left.saturating_add(1)).collect();
     let mut remaining_candidates = candidates.into_iter().peekable();

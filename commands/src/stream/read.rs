@@ -23,8 +23,6 @@ use crate::range_reply::RangeFormat;
 /// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
 /// write.
 const SEEN_TIME_UPDATE_INTERVAL_MS: u64 = 1_000;
-/// One `XREADGROUP` on a paged stream stops after entries of this total size. It is a write, so its reply is built in memory.
-const DELIVERED_BYTES_MAX: usize = 8 << 20;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -274,7 +272,7 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
     // Then deliver the entries after the cursors.
     let unread = || key.scan(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor)..usize::MAX);
-    let count = limit_count(key, count, || unread().map(|entry| entry.content().len()));
+    let count = key.limit_count(count, || unread().map(|entry| entry.content().len()));
     let entries = key
         .iter(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor))
         .filter(is_after_cursor)
@@ -321,10 +319,8 @@ fn redeliver_pending(
     count: usize,
 ) -> Vec<Reply> {
     let Some(start) = start.next() else { return Vec::new() };
-    let bytes_of = |pending: PendingEntry| {
-        key.with_element(entry::element_id(pending.id), |entry| entry.content().len()).unwrap_or(1)
-    };
-    let count = limit_count(key, count, || group.pending_of(key, consumer, start).map(bytes_of));
+    let bytes_of = |pending: PendingEntry| entry::size(key, pending.id);
+    let count = key.limit_count(count, || group.pending_of(key, consumer, start).map(bytes_of));
     let consumer_pending: Vec<PendingEntry> = group.pending_of(key, consumer, start).take(count).collect();
     let now = key.now().0;
     let entries = consumer_pending.into_iter().map(|mut pending| {
@@ -367,7 +363,8 @@ fn claim_idle(
         .all_pending(key, Id::ZERO)
         .filter(is_claimable)
         .k_smallest_by_key(count, |pending| (pending.delivered_ms, pending.id));
-    Vec::from_iter(idle.filter_map(|mut pending| {
+    let count = key.limit_count(count, || idle.as_slice().iter().map(|pending| entry::size(key, pending.id)));
+    Vec::from_iter(idle.take(count).filter_map(|mut pending| {
         let reply = with_statistics(
             key.with_element(entry::element_id(pending.id), to_reply)?,
             pending.idle_ms(key),
@@ -386,14 +383,4 @@ fn with_statistics(mut entry: Reply, idle_ms: u64, delivery_count: u64) -> Reply
         items.extend([idle_ms, delivery_count].map(number));
     }
     entry
-}
-
-/// Lowers `count` so that entries of the given `sizes` exceed [`DELIVERED_BYTES_MAX`] by at most one entry.
-fn limit_count<I: Iterator<Item = usize>>(key: &KeyView, count: usize, sizes: impl FnOnce() -> I) -> usize {
-    let mut bytes = 0;
-    let is_last = |size| {
-        bytes += size;
-        bytes >= DELIVERED_BYTES_MAX
-    };
-    key.is_paged().then(|| sizes().take(count).position(is_last)).flatten().map_or(count, |index| index + 1)
 }

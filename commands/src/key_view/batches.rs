@@ -1,0 +1,30 @@
+//! The size limit of commands that return a part of a collection, and continue in the next call.
+
+use super::KeyView;
+
+/// On a paged collection, such a command stops after elements of this total size, because its reply is built in memory.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+impl KeyView {
+    /// Lowers `count` so that elements of the given `sizes` exceed [`BATCH_BYTES_MAX`] by at most one element.
+    pub(crate) fn limit_count<I: Iterator<Item = usize>>(
+        &self,
+        count: usize,
+        sizes: impl FnOnce() -> I,
+    ) -> usize {
+        let mut bytes = 0;
+        let is_last = |size| {
+            bytes += size;
+            self.is_batch_full(bytes)
+        };
+        self.is_paged()
+            .then(|| sizes().take(count).position(is_last))
+            .flatten()
+            .map_or(count, |index| index + 1)
+    }
+
+    /// Whether a reply with `bytes` of elements must take no further one.
+    pub(crate) fn is_batch_full(&self, bytes: usize) -> bool {
+        bytes >= BATCH_BYTES_MAX && self.is_paged()
+    }
+}
