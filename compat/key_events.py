@@ -27,7 +27,7 @@ BLPOP key key 0.001|BRPOP key 0.001|BLMOVE key key side side 0.001|BRPOPLPUSH ke
 BZPOPMIN key key 0.001|BZPOPMAX key 0.001|BZMPOP 0.001 2 key key MAX
 """)
 # Gyre computes events only if a command can cause one of an enabled class, so the classes vary.
-EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE", b"xE", b"mE", b"AnEm"]
+EVENT_CLASSES = [b"AnE", b"AnESTIV", b"AnES", b"AnE", b"gE", b"nE", b"$lzE", b"shtE", b"xE", b"mE", b"AnEm"]
 # The known differences, which docs/pubsub.md and docs/transactions.md list. The differences of each set are
 # accepted in one direction only.
 ABORTED = b"EXEC aborted"
@@ -91,7 +91,7 @@ class Observer:
 
     def __init__(self, address):
         self.client, self.subscriber = RawResp(address), Resp(address)
-        self.subscriber.call("PSUBSCRIBE", "__keyevent@*")
+        self.subscriber.call("PSUBSCRIBE", "__*key*@*")
 
     def run(self, commands, event_classes):
         """Runs `commands` on empty databases. Returns the reply and the side effects of each command."""

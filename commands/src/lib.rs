@@ -64,6 +64,7 @@ pub use error::{CommandError, CommandResult, Failure};
 pub use execute::execute;
 pub use generic::dump::dump_record;
 pub use hash::expiry::delete_expired_fields;
+pub use hash::subkeys::NamedFields;
 pub use key_view::{CommandEnv, End, KeyView, actor, datacenter_of, with_datacenter};
 pub use keyspace::{DynKeyspace, Keyspace, Pair, finish_reply};
 pub use multi_key::{Combiner, KeyPositions, MultiKeyHandler, MultiKeyResult, NewCollection};

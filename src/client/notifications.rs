@@ -16,9 +16,9 @@ use futures_util::future::join_all;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::pubsub::SubscriptionKind;
-use gyre_commands::CommandSpec;
 use gyre_commands::options::parse_database;
 use gyre_commands::spec::events::{EventSpec, KEY_MISS, KeyTransition};
+use gyre_commands::{CommandSpec, NamedFields};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
     Cell, DueFields, ElementId, ExpiredKey, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store,
@@ -59,12 +59,19 @@ pub async fn run_and_notify(
     let Some(spec) = command.enabled_events(enabled) else { return execution.await };
     // These futures are boxed so that they do not enlarge the task of every command.
     let keys = Box::pin(read_before(cx, spec, keys_of(cx, command, spec, args))).await;
+    let fields = match keys.as_deref() {
+        Some([hash]) if spec.class == 'h' && enabled.has_subkey_events() => {
+            Box::pin(read_fields(cx, args, hash)).await
+        }
+        _ => NamedFields::default(),
+    };
     let reply = execution.await;
     let Some(keys) = keys else { return reply };
     if !matches!(reply, Reply::Error(_)) {
-        Box::pin(notify(cx, spec, args, &reply, keys)).await;
+        Box::pin(notify(cx, spec, args, &reply, keys, &fields)).await;
     } else if let Some(lookups) = command.lookups.filter(|_| enabled.contains(KEY_MISS)) {
-        let misses = lookups.misses(args, &keys, cx.now()).map(|key| ((key.db, key.name), "keymiss"));
+        let misses =
+            lookups.misses(args, &keys, cx.now()).map(|key| ((key.db, key.name), "keymiss", Vec::new()));
         Box::pin(publish_events(cx, enabled, misses)).await;
     }
     reply
@@ -79,7 +86,7 @@ pub async fn notify_misses(cx: &CommandContext, keys: &[&[u8]]) {
     let mut events = Vec::new();
     for &key in keys {
         if cx.peek(cx.db(), key).await.is_some_and(|record| !record.is_live(cx.now())) {
-            events.push(((cx.db(), key), "keymiss"));
+            events.push(((cx.db(), key), "keymiss", Vec::new()));
         }
     }
     publish_events(cx, enabled, events).await;
@@ -135,6 +142,20 @@ async fn read_before<'a>(
     Some(changes)
 }
 
+/// Reads the state of the fields that `args` name, before the command runs.
+async fn read_fields<'a>(cx: &CommandContext, args: Args<'a>, hash: &KeyTransition<'_>) -> NamedFields<'a> {
+    let mut fields = NamedFields::of(args);
+    let (key, count) = (KeyRef::new(hash.db, hash.name), fields.names.len().to_string());
+    let list = [&[&b"FIELDS"[..], count.as_bytes()], &fields.names[..]].concat();
+    if !fields.writes_all
+        && let Some(Reply::Array(ttls)) =
+            cx.peek_with(key, &hash.before, &NamedFields::TTL_QUERY, &list).await
+    {
+        fields.ttls = ttls;
+    }
+    fields
+}
+
 /// Makes the primary of `key` publish the key's `expired` event now, so that it precedes the events of the
 /// command that has found the key expired.
 async fn request_expired_event(cx: &CommandContext, key: KeyRef<'_>) {
@@ -170,7 +191,7 @@ async fn publish_expired(worker: &Rc<Worker>, publisher: &mut Publisher<'_>, exp
         && primary_of(worker, KeyRef::new(expired.db, &expired.key)) == Some(node.id)
         && node.store.expiry_log().claim(expired)
     {
-        publish_event(publisher, enabled, (expired.db, &expired.key), "expired").await;
+        publish_event(publisher, enabled, (expired.db, &expired.key), "expired", &[]).await;
     }
 }
 
@@ -181,6 +202,7 @@ async fn notify(
     args: Args<'_>,
     reply: &Reply,
     mut keys: Vec<KeyTransition<'_>>,
+    fields: &NamedFields<'_>,
 ) {
     for key in &mut keys {
         let Some(after) = cx.peek(key.db, key.name).await else { return };
@@ -192,41 +214,31 @@ async fn notify(
     let enabled = cx.node().config.load().notify_keyspace_events;
     let events =
         spec.events(args, reply, &keys, cx.now()).into_iter().filter(|event| enabled.contains(event.class));
-    publish_events(cx, enabled, events.map(|event| ((event.key.db, event.key.name), event.name))).await;
+    let events = events.map(|event| {
+        let fields = if event.class == 'h' { fields.changed_by(event.name, reply) } else { Vec::new() };
+        ((event.key.db, event.key.name), event.name, fields)
+    });
+    publish_events(cx, enabled, events).await;
 }
 
-/// Publishes the `events` of a command, each of which is a key (with its database) and an event name. In a
-/// transaction, they are published after the commit.
+/// Publishes the `events` of a command, each of which is a key (with its database), an event name and the
+/// changed fields. In a transaction, they are published after the commit.
 async fn publish_events<'a>(
     cx: &CommandContext,
     enabled: NotificationFlags,
-    events: impl IntoIterator<Item = ((u8, &'a [u8]), &'static str)>,
+    events: impl IntoIterator<Item = ((u8, &'a [u8]), &'static str, Vec<&'a [u8]>)>,
 ) {
     let mut publisher = Publisher::new(cx.worker(), cx.shared());
-    for (key, event) in events {
+    for (key, event, fields) in events {
         let Some(transaction) = cx.transaction() else {
-            publish_event(&mut publisher, enabled, key, event).await;
+            publish_event(&mut publisher, enabled, key, event, &fields).await;
             continue;
         };
-        for (channel, message) in event_messages(enabled, key, event) {
+        for (channel, message) in enabled.messages(key, event, &fields) {
             transaction.state.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
         }
     }
     publisher.confirm().await;
-}
-
-/// The channel and payload of each message that announces `event`. The letters `K` and `E` of
-/// `notify-keyspace-events` enable the keyspace channel and the keyevent channel, respectively.
-fn event_messages(
-    enabled: NotificationFlags,
-    (db, key): (u8, &[u8]),
-    event: &str,
-) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let keyspace_channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
-    let keyevent_channel = format!("__keyevent@{db}__:{event}").into_bytes();
-    let messages = [('K', keyspace_channel, event.as_bytes()), ('E', keyevent_channel, key)].into_iter();
-    let enabled = messages.filter(|(letter, ..)| enabled.contains(*letter));
-    enabled.map(|(_, channel, message)| (channel, message.to_vec())).collect()
 }
 
 /// Publishes the messages that announce `event` for `key`.
@@ -235,8 +247,9 @@ async fn publish_event(
     enabled: NotificationFlags,
     key: (u8, &[u8]),
     event: &str,
+    fields: &[&[u8]],
 ) {
-    for (channel, message) in event_messages(enabled, key, event) {
+    for (channel, message) in enabled.messages(key, event, fields) {
         // Notifications are delivered at most once, so a failure is not retried.
         let _ = publisher.publish((SubscriptionKind::Channel, &channel), &message).await;
     }
@@ -312,7 +325,8 @@ pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, ke
     if enabled_events.contains('e') {
         let (worker, shared, key) = (Rc::clone(worker), Arc::clone(shared), key.to_vec());
         tokio::task::spawn_local(async move {
-            publish_event(&mut Publisher::new(&worker, &shared), enabled_events, (db, &key), "evicted").await;
+            publish_event(&mut Publisher::new(&worker, &shared), enabled_events, (db, &key), "evicted", &[])
+                .await;
         });
     }
 }
@@ -394,12 +408,16 @@ pub async fn delete_expired_fields(worker: Rc<Worker>, shared: Arc<SharedState>,
     let outcome =
         worker.execute(|core, shell, now, tag| core.delete_expired_fields(shell, now, tag, &fields));
     let Outcome::RmwDone(reply) = outcome.await else { return };
-    let Reply::Boolean(is_key_deleted) = reply.into() else { return };
+    let Reply::Array(items) = reply.into() else { return };
+    let names = Vec::from_iter(
+        items.iter().filter_map(|item| if let Reply::Bulk(name) = item { Some(&name[..]) } else { None }),
+    );
+    let deletion = (items.last() == Some(&Reply::Boolean(true))).then_some(('g', "del", &[][..]));
     let (enabled, publisher) =
         (worker.config().notify_keyspace_events, &mut Publisher::new(&worker, &shared));
-    for (class, event) in [('h', "hexpired")].into_iter().chain(is_key_deleted.then_some(('g', "del"))) {
+    for (class, event, names) in [('h', "hexpired", &names[..])].into_iter().chain(deletion) {
         if enabled.contains(class) {
-            publish_event(publisher, enabled, (fields.db, &fields.key), event).await;
+            publish_event(publisher, enabled, (fields.db, &fields.key), event, names).await;
         }
     }
 }

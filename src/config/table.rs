@@ -215,7 +215,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("tracking-table-max-keys" "N" "a number from 1 to 1000000000" Node,
         "Maximum number of client-side cache entries that this node tracks", tracking_table_max_keys, show,
         |text| integer_in_range(text, 1, 1_000_000_000)),
-    plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnmKE" Cluster,
+    plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnmKESTIV" Cluster,
         "Keyspace notifications to publish, given as Redis's flag letters", notify_keyspace_events, show, NotificationFlags::parse),
     plain!("hint-window" "SECONDS" "a number of seconds" Node,
         "How long a node may be down before other nodes stop storing hints (markers for writes that it \

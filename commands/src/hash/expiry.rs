@@ -76,8 +76,8 @@ const fn command(name: &'static str, arity: isize, handler: CollectionHandler) -
 /// Redis's limit on the expiry time of a field.
 const EXPIRY_MS_MAX: i64 = (1 << 46) - 1;
 
-const NO_FIELD: Reply = Reply::Integer(-2);
-const NO_EXPIRY: Reply = Reply::Integer(-1);
+pub(super) const NO_FIELD: Reply = Reply::Integer(-2);
+pub(super) const NO_EXPIRY: Reply = Reply::Integer(-1);
 const DELETED: Reply = Reply::Integer(2);
 const NO_FIELD_LIST: CommandError = CommandError::text("ERR missing FIELDS argument");
 
@@ -89,13 +89,16 @@ pub(crate) const DELETE_EXPIRED: CollectionCommand = CollectionCommand {
         let expired = Vec::from_iter(
             ids.filter(|id| key.with_element(*id, |field| field.is_expired(key.now())) == Some(true)),
         );
+        let mut reply =
+            Vec::from_iter(expired.iter().filter_map(|id| key.with_element(*id, super::name_reply)));
         key.remove_all(expired.iter().copied());
-        Ok(if expired.is_empty() { Reply::Null } else { Reply::Boolean(key.is_absent()) })
+        reply.push(Reply::Boolean(key.is_absent()));
+        Ok(if expired.is_empty() { Reply::Null } else { Reply::Array(reply) })
     })
 };
 
 /// The encoded command that deletes those of the fields with the encoded `ids` that have expired. It replies nil if there
-/// are none, and otherwise with a boolean that tells whether the hash has become empty.
+/// are none, and otherwise with their names, followed by a boolean that tells whether the hash has become empty.
 pub fn delete_expired_fields(ids: &[u8]) -> Vec<u8> {
     encode_command(DELETE_EXPIRED.name.as_bytes(), &[ids])
 }
@@ -143,7 +146,7 @@ fn hexpire_events(log: &mut EventLog<'_>) {
     }
 }
 
-fn httl(key: &mut KeyView, args: &[&[u8]], format: TimeFormat) -> CommandResult {
+pub(super) fn httl(key: &mut KeyView, args: &[&[u8]], format: TimeFormat) -> CommandResult {
     let (base_ms, unit_ms) =
         (if format.is_relative { key.now().0 } else { 0 }, if format.is_seconds { 1_000 } else { 1 });
     Ok(for_each_field(key, only_list(key, args)?, |_, _, expiry| {

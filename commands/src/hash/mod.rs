@@ -2,6 +2,7 @@
 //! a `KeyView`, which holds the key's elements and buffers changes to them.
 
 pub(crate) mod expiry;
+pub(crate) mod subkeys;
 
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};

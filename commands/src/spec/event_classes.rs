@@ -4,15 +4,19 @@ use std::fmt;
 
 /// Redis's flag letters in display order: the channel types `K` (keyspace) and `E` (keyevent), and the event
 /// classes. A letter's index in this string is the number of its bit in [`NotificationFlags`].
-const LETTERS: &str = "g$lshzxetdnKEm";
+const LETTERS: &str = "g$lshzxetdnKEmSTIV";
 /// The alias `A` ("all") stands for this many letters at the start of [`LETTERS`].
 const ALIAS_LETTER_COUNT: usize = 10;
-/// The bit mask for the channel types `K` and `E`.
-const CHANNEL_BITS: u16 = 0b11 << 11;
+/// The bit mask for the channel types `S`, `T`, `I` and `V`, whose messages name the changed fields of a hash.
+const SUBKEY_BITS: u32 = 0b1111 << 14;
+/// The bit mask for all channel types.
+const CHANNEL_BITS: u32 = 0b11 << 11 | SUBKEY_BITS;
+/// An event has no messages of the type `I` if their copies of the key would exceed this size.
+const REPEATED_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// A set of event classes and of the channel types (keyspace, keyevent) on which they are published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NotificationFlags(u16);
+pub struct NotificationFlags(u32);
 
 impl NotificationFlags {
     /// Parses Redis's flag letters, in any order.
@@ -35,6 +39,38 @@ impl NotificationFlags {
     #[inline]
     pub fn is_enabled(self) -> bool {
         self.0 & CHANNEL_BITS != 0
+    }
+
+    /// Whether hash events are published with the names of their fields.
+    pub fn has_subkey_events(self) -> bool {
+        self.0 & SUBKEY_BITS != 0 && self.contains('h')
+    }
+
+    /// The channel and payload of each message that announces `event`, which has changed `fields` of a key.
+    pub fn messages(self, (db, key): (u8, &[u8]), event: &str, fields: &[&[u8]]) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let (event, mut messages) = (event.as_bytes(), Vec::new());
+        let mut add = |letter, prefix: &str, channel: &[&[u8]], payload: &[&[u8]]| {
+            if self.contains(letter) {
+                messages.push((
+                    [format!("__{prefix}@{db}__:").into_bytes(), channel.concat()].concat(),
+                    payload.concat(),
+                ));
+            }
+        };
+        add('K', "keyspace", &[key], &[event]);
+        add('E', "keyevent", &[event], &[key]);
+        if !fields.is_empty() {
+            let with_length = |name: &[u8]| [format!("{}:", name.len()).as_bytes(), name].concat();
+            let list = &Vec::from_iter(fields.iter().copied().map(with_length)).join(&b',');
+            add('S', "subkeyspace", &[key], &[event, b"|", list]);
+            add('T', "subkeyevent", &[event], &[&with_length(key), b"|", list]);
+            // A line feed in the key would make the channel ambiguous. Each of these messages repeats the key.
+            if !key.contains(&b'\n') && key.len() * fields.len() <= REPEATED_KEY_BYTES_MAX {
+                fields.iter().for_each(|field| add('I', "subkeyspaceitem", &[key, b"\n", field], &[event]));
+            }
+            add('V', "subkeyspaceevent", &[event, b"|", key], &[list]);
+        }
+        messages
     }
 
     /// Whether any event is enabled that a command causes, unlike expiry (`x`) and eviction (`e`).

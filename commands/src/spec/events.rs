@@ -20,7 +20,8 @@ pub const KEY_MISS: char = 'm';
 /// The events that a command causes.
 #[derive(Clone, Copy)]
 pub struct EventSpec {
-    class: char,
+    /// The class of the events that are specific to the command.
+    pub class: char,
     describe: fn(&mut EventLog<'_>),
     /// For a command that can write to another database (`MOVE`, `COPY`), returns the argument that holds the
     /// number of that database, if any. It applies to the command's last key.

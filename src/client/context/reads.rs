@@ -160,16 +160,27 @@ impl CommandContext {
         record: &Record,
         query: &CollectionCommand,
     ) -> Option<i64> {
-        let reply = if record.is_summary() {
-            let commands = &mut Vec::new();
-            put_command(commands, query.name.as_bytes(), std::iter::empty());
-            Reply::from(
-                self.without_receipts().run_on_primary(key, &Rmw::Collection { commands }).await.ok()?,
-            )
+        if let Reply::Integer(count) = self.peek_with(key, record, query, &[]).await? {
+            Some(count)
         } else {
-            with_page_reads(|| (query.run)(&mut collection_of(record, self), &[])).ok()?.ok()?
-        };
-        if let Reply::Integer(count) = reply { Some(count) } else { None }
+            None
+        }
+    }
+
+    /// Like [`CommandContext::peek_count`], for any `query` with its `args`.
+    pub async fn peek_with(
+        &self,
+        key: KeyRef<'_>,
+        record: &Record,
+        query: &CollectionCommand,
+        args: &[&[u8]],
+    ) -> Option<Reply> {
+        if !record.is_summary() {
+            return with_page_reads(|| (query.run)(&mut collection_of(record, self), args)).ok()?.ok();
+        }
+        let commands = &mut Vec::new();
+        put_command(commands, query.name.as_bytes(), args.iter().copied());
+        self.without_receipts().run_on_primary(key, &Rmw::Collection { commands }).await.ok().map(Reply::from)
     }
 
     async fn fetch_record_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Outcome {
