@@ -61,8 +61,18 @@ fn get(port: u16, path: &str) -> HttpResponse {
 /// Starts nodes and waits until they are ready. Returns the nodes, their HTTP ports, and the directory that
 /// holds their data.
 pub(crate) fn start_nodes(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
+    start_in_datacenters(count, 1, flags)
+}
+
+fn start_in_datacenters(
+    count: usize,
+    datacenter_count: usize,
+    flags: &[&str],
+) -> (Vec<Node>, Vec<u16>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(dir.path(), &index.to_string())).collect();
+    let mut nodes: Vec<Node> = (0..count)
+        .map(|index| Node::new(dir.path(), &index.to_string()).in_datacenter(index % datacenter_count))
+        .collect();
     let (seeds, http_ports) = (seeds(&nodes), (0..count).map(|_| ports::find_free()).collect::<Vec<u16>>());
     for (node, port) in nodes.iter_mut().zip(&http_ports) {
         node.start(&[flags, &["--seeds", &seeds, "--http-port", &port.to_string()]].concat());
@@ -262,7 +272,7 @@ fn the_dashboard_and_alerts_use_only_exported_metrics() {
         "--cluster-secret",
         "a secret of the test cluster",
     ]));
-    let (nodes, http_ports, _dir) = start_nodes(2, &flags);
+    let (nodes, http_ports, _dir) = start_in_datacenters(3, 2, &flags);
     nodes[0].client().run("PING");
     let dashboard_and_alerts =
         concat!(include_str!("../../contrib/grafana.json"), include_str!("../../contrib/alerts.yml"));
