@@ -24,12 +24,13 @@ pub(crate) fn connect(network: &Network, delay_ms: u64) {
 fn write_until(mut client: Client, node: usize, end: Instant, expects_atomicity: bool) -> i64 {
     let mut round = 0;
     while Instant::now() < end {
+        let (from, to) = (round % 3, (round + 1) % 3);
         let lines = format!(
             "INCR n; EXPIRE n 9999; HINCRBY h f 1; ZINCRBY z 1 m; SET {node}:{round} v; DEL {node}:{}; \
-             MULTI; INCRBY a{} {round}; DECRBY a{} {round}; EXEC; MGET a0 a1 a2",
+             MULTI; INCRBY a{to} {round}; DECRBY a{from} {round}; HINCRBY b{to} f {round}; HINCRBY b{from} f {}; EXEC; \
+             HINCRBY b{to} f 0; MULTI; GET a0; GET a1; GET a2; HGET b0 f; HGET b1 f; HGET b2 f; EXEC",
             if round % 2 == 1 { round / 2 } else { -1 },
-            round % 3,
-            (round + 1) % 3
+            -round
         );
         let mut replies = client.pipeline(&Vec::from_iter(lines.split("; ").map(String::from)));
         assert!(!replies.iter().any(|reply| matches!(reply, Reply::Error(_))), "node {node}: {replies:?}");

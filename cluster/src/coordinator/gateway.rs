@@ -2,13 +2,12 @@
 //!
 //! The gateway orders the writes by version, and commits the oldest ones as one local transaction, which validates
 //! no digests. The locks of that transaction make a shipped transaction atomic, and keep the replicas of a hot key
-//! equal for the next compare-and-set. As with the dependency checks of COPS (Lloyd et al. 2011), a shipped transaction
-//! waits until its keys have the rows that it has read.
+//! equal for the next compare-and-set. A write waits until the replicas have its [`Dependencies`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gyre_storage::{Hlc, Version};
+use gyre_storage::Version;
 use slab::Slab;
 
 use super::Coordinator;
@@ -19,7 +18,7 @@ use crate::message::{Message, Reason, RequestId};
 use crate::outcome::Outcome;
 use crate::shipping::decode_batch;
 use crate::time::{MonoMicros, Now};
-use crate::transaction::TransactionPart;
+use crate::transaction::{Dependencies, TransactionPart};
 
 /// Batches are rejected while the waiting writes take this much memory.
 const WAITING_BYTES_MAX: usize = 32 << 20;
@@ -27,8 +26,9 @@ const WAITING_BYTES_MAX: usize = 32 << 20;
 const COMMIT_WRITES_MAX: usize = 4_096;
 const COMMIT_KEYS_MAX: usize = 512;
 const COMMIT_BYTES_MAX: usize = 1 << 20;
-/// After this long without progress, the predecessors of the waiting writes are assumed to be in a gap.
-const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(4);
+/// After this long without progress, the dependencies of the waiting writes are assumed to be in a gap. They
+/// are then ignored for as long again, because the next writes probably depend on the same gap.
+const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this long without progress, the gateway gives up, so that an unavailable key does not block all others.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -50,11 +50,10 @@ pub(super) struct Gateway {
     outcome: Option<Outcome>,
     retry_id: Option<RequestId>,
     retry_at: MonoMicros,
-    /// If a commit lacks a predecessor, the next one is limited to the older half of its writes.
+    /// If a commit lacks a dependency, the next one is limited to the older half of its writes.
     writes_max: Option<usize>,
     progressed_at: MonoMicros,
-    /// The writes up to this position in the order of arrival no longer wait for their predecessors.
-    overdue_count: u64,
+    ignores_dependencies_until: MonoMicros,
 }
 
 #[derive(Debug)]
@@ -66,7 +65,15 @@ struct ReceivedBatch {
 }
 
 fn memory_bytes(parts: &[TransactionPart]) -> usize {
-    parts.iter().map(|part| size_of::<TransactionPart>() + part.key().key.len() + part.rows.bytes()).sum()
+    parts
+        .iter()
+        .map(|part| {
+            size_of::<TransactionPart>()
+                + part.key().key.len()
+                + part.rows.bytes()
+                + part.dependencies.bytes()
+        })
+        .sum()
 }
 
 impl Gateway {
@@ -80,28 +87,28 @@ impl Gateway {
     }
 
     /// Chooses the writes of the next commit, and merges their rows by key.
-    fn next_commit(&mut self) -> Vec<TransactionPart> {
+    fn next_commit(&mut self, now: MonoMicros) -> Vec<TransactionPart> {
         let (mut merged, mut bytes) = (BTreeMap::<_, TransactionPart>::new(), 0);
         for (id, (parts, _)) in self.waiting.iter().take(self.writes_max.unwrap_or(COMMIT_WRITES_MAX)) {
             for part in parts {
-                let (key, predecessor) =
-                    (part.key(), if id.1 > self.overdue_count { part.predecessor } else { Hlc::ZERO });
+                let key = part.key();
                 let append = |earlier: &mut TransactionPart| {
-                    if predecessor > earlier.rows.newest_version().hlc {
-                        earlier.predecessor = earlier.predecessor.max(predecessor);
-                    }
+                    earlier.dependencies.add_unmet(key, &part.dependencies, &earlier.rows);
                     part.rows.for_each_row(key, |row| earlier.rows.add(row));
                 };
                 merged
                     .entry((key.hash64(), key.db, key.key))
                     .and_modify(append)
-                    .or_insert_with(|| TransactionPart { predecessor, ..part.clone() });
+                    .or_insert_with(|| part.clone());
             }
             self.committing.push(*id);
             bytes += memory_bytes(parts);
             if merged.len() >= COMMIT_KEYS_MAX || bytes >= COMMIT_BYTES_MAX {
                 break;
             }
+        }
+        if now < self.ignores_dependencies_until {
+            merged.values_mut().for_each(|part| part.dependencies = Dependencies::NONE);
         }
         merged.into_values().collect()
     }
@@ -164,7 +171,7 @@ impl Coordinator {
             self.on_gateway_commit(shell, now, &outcome);
         }
         if self.gateway.next_deadline().is_some_and(|at| at <= now.mono) {
-            let (parts, retry_id) = (self.gateway.next_commit(), self.gateway.retry_id.take());
+            let (parts, retry_id) = (self.gateway.next_commit(now.mono), self.gateway.retry_id.take());
             self.commit(
                 shell,
                 now,
@@ -194,8 +201,8 @@ impl Coordinator {
                     return;
                 }
                 gateway.writes_max = Some(writes.len() / 2).filter(|half| *half > 0);
-                if stall >= PREDECESSOR_TIMEOUT {
-                    gateway.overdue_count = gateway.arrival_count;
+                if stall >= DEPENDENCY_TIMEOUT {
+                    gateway.ignores_dependencies_until = now.mono + DEPENDENCY_TIMEOUT;
                 } else if gateway.writes_max.is_none() {
                     gateway.retry_at = now.mono + RETRY_DELAY.max(stall / 8);
                 }

@@ -455,7 +455,7 @@ impl RmwOp {
             // once this node has stored the row.
             write.required_local_index = self.replicas.index_of(cx.env.config.node);
         }
-        write.send(cx, &row);
+        write.send(cx, &row, &cx.dependencies(&self.replicas, record, &row));
         (self.phase, self.write_round) = (RmwPhase::Writing(effect.reply), Some(write));
         self.advance(cx)
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{Hlc, Record, Row};
+use gyre_storage::{Record, Row};
 
 use super::Coordinator;
 use super::context::{Context, CoordinatorState};
@@ -16,7 +16,7 @@ use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::shipping::{ShippedRows, encode_write};
 use crate::time::{MonoMicros, Now};
-use crate::transaction::TransactionPart;
+use crate::transaction::{Dependencies, TransactionPart};
 
 /// The interval between two batches. It limits how often a gateway locks a hot key.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -29,17 +29,28 @@ impl Context<'_> {
         self.env.has_datacenters() && !replicas.is_global()
     }
 
-    /// Queues `row`, which is being written to `replicas`, for the other datacenters. Returns whether there are any.
+    /// The dependencies of `row`, which was computed from `record` and is being written to `replicas`.
     #[inline]
-    pub(super) fn ship_row(&self, replicas: &Replicas, row: &Row<'_>) -> bool {
-        self.must_ship(replicas).then(|| self.ship(&[(row.key, &Record::from_row(row), Hlc::ZERO)])).is_some()
+    pub(super) fn dependencies(&self, replicas: &Replicas, record: &Record, row: &Row<'_>) -> Dependencies {
+        let mut dependencies = Dependencies::NONE;
+        if self.must_ship(replicas) {
+            dependencies.add_inputs(record, row);
+        }
+        dependencies
     }
 
-    /// Queues the rows of a committed transaction. They include the effects of earlier transactions on the same keys,
-    /// which would appear in part if this one overtook them.
+    /// Queues `row`, which is being written to `replicas`, for the other datacenters. Returns whether there are any.
+    #[inline]
+    pub(super) fn ship_row(&self, replicas: &Replicas, row: &Row<'_>, dependencies: &Dependencies) -> bool {
+        self.must_ship(replicas)
+            .then(|| self.ship(&[(row.key, &Record::from_row(row), dependencies)]))
+            .is_some()
+    }
+
+    /// Queues the rows of a committed transaction.
     pub(super) fn ship_transaction(&self, parts: &[TransactionPart]) {
         let written = parts.iter().filter(|part| part.is_write());
-        self.ship(&Vec::from_iter(written.map(|part| (part.key(), &part.rows, part.predecessor))));
+        self.ship(&Vec::from_iter(written.map(|part| (part.key(), &part.rows, &part.dependencies))));
     }
 
     fn ship(&self, parts: &[ShippedRows<'_>]) {

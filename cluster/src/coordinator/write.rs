@@ -41,6 +41,7 @@ use crate::outcome::{Failure, Outcome};
 use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
 use crate::rmw::limits;
 use crate::time::{MonoMicros, Now};
+use crate::transaction::Dependencies;
 
 /// The longest time for which the reply to a write is delayed because another operation has [claimed
 /// priority](super::priority) on the key.
@@ -81,7 +82,7 @@ impl Coordinator {
         let row = Row { key, cell: Cell::Register, version, expiry, body };
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
         let mut round = WriteRound::new(replicas, quorum, 0, version);
-        round.send(cx, &row);
+        round.send(cx, &row, &Dependencies::NONE);
         let retained_value =
             Some(RetainedValue { value: value.map(|value| cx.shell.retain_value(value)), expiry });
         let mut write = WriteOp {
@@ -193,7 +194,7 @@ impl WriteOp {
         let WriteRound { replicas, quorum, round_number, .. } = self.round;
         self.round =
             WriteRound::new(replicas, quorum.without_replies(), round_number.wrapping_add(1), version);
-        self.round.send(cx, &row);
+        self.round.send(cx, &row, &Dependencies::NONE);
         (self.retained_value, self.was_resent, self.sent_at) = (Some(retained_value), true, cx.now.mono);
         self.advance(cx)
     }
@@ -271,8 +272,8 @@ impl WriteRound {
 
     /// Sends `row` to every contact, together with the hints that the contact must store for replicas that
     /// are down or have a full disk.
-    pub(crate) fn send(&mut self, cx: &mut Context<'_>, row: &Row<'_>) {
-        self.is_shipped = cx.ship_row(&self.replicas, row);
+    pub(crate) fn send(&mut self, cx: &mut Context<'_>, row: &Row<'_>, dependencies: &Dependencies) {
+        self.is_shipped = cx.ship_row(&self.replicas, row, dependencies);
         self.send_to(cx, row, u16::MAX);
     }
 

@@ -3,29 +3,29 @@
 //! ```text
 //! batch  0 | write …       or       1 | length of the writes u32 LE | the writes as an LZ4 block
 //! write  part … | 0
-//! part   1 | database u8 | length, key | predecessor (varint) | length, record
+//! part   1 | database u8 | length, key | dependencies | length, record
 //! ```
 
-use gyre_storage::{Hlc, KeyRef, Record, varint};
+use gyre_storage::{KeyRef, Record};
 
 use crate::key::KeyBuf;
-use crate::transaction::TransactionPart;
+use crate::transaction::{Dependencies, TransactionPart};
 use crate::wire::{Malformed, Reader, put_length_prefixed};
 
 /// The limit for the writes of a batch. Anti-entropy transfers a larger write.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// The rows of one key, and their [predecessor](TransactionPart::predecessor).
-pub(crate) type ShippedRows<'a> = (KeyRef<'a>, &'a Record, Hlc);
+/// The rows of one key, and their dependencies.
+pub(crate) type ShippedRows<'a> = (KeyRef<'a>, &'a Record, &'a Dependencies);
 
 /// Encodes rows that must be applied atomically. Returns `None` if they are too large.
 pub(crate) fn encode_write(parts: &[ShippedRows<'_>]) -> Option<Vec<u8>> {
     let bytes: usize = parts.iter().map(|(key, rows, _)| key.key.len() + rows.bytes() + 32).sum();
     let mut out = (bytes <= BATCH_BYTES_MAX).then(|| Vec::with_capacity(bytes))?;
-    for (key, rows, predecessor) in parts {
+    for (key, rows, dependencies) in parts {
         out.extend([1, key.db]);
         put_length_prefixed(&mut out, key.key);
-        varint::put(&mut out, predecessor.0);
+        dependencies.put(&mut out);
         put_length_prefixed(&mut out, rows.encoded());
     }
     out.push(0);
@@ -63,13 +63,13 @@ pub fn decode_batch(bytes: &[u8]) -> Result<Vec<Vec<TransactionPart>>, Malformed
 fn decode_write(reader: &mut Reader<'_>) -> Result<Vec<TransactionPart>, Malformed> {
     let mut parts = Vec::with_capacity(1);
     while reader.bool()? {
-        let (key, predecessor) =
-            (KeyBuf::of(KeyRef::new(reader.u8()?, reader.length_prefixed()?)), Hlc(reader.varint()?));
+        let (key, dependencies) =
+            (KeyBuf::of(KeyRef::new(reader.u8()?, reader.length_prefixed()?)), Dependencies::read(reader)?);
         let rows = Record::decode(reader.length_prefixed()?)
             .ok()
             .filter(|rows| !rows.is_absent())
             .ok_or(Malformed)?;
-        parts.push(TransactionPart { predecessor, is_shipped: true, ..TransactionPart::new(key, 0, rows) });
+        parts.push(TransactionPart { dependencies, is_shipped: true, ..TransactionPart::new(key, 0, rows) });
     }
     if parts.is_empty() { Err(Malformed) } else { Ok(parts) }
 }

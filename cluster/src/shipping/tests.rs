@@ -6,12 +6,15 @@ use proptest::prelude::*;
 use super::{ShippingQueue, decode_batch, encode_write};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
+use crate::transaction::Dependencies;
 
 const START: MonoMicros = MonoMicros(0);
 
 fn write(number: u64) -> Vec<u8> {
-    let rows = Record::from_register(Version { hlc: Hlc(9), node: 9 }, None, Some(&[0; 1_000]));
-    encode_write(&[(KeyRef::new(0, b"key"), &rows, Hlc(number))]).unwrap()
+    let rows = Record::from_register(Version { hlc: Hlc(number), node: 9 }, None, Some(&[0; 1_000]));
+    let (key, mut dependencies) = (KeyRef::new(0, b"key"), Dependencies::NONE);
+    rows.for_each_row(key, |row| dependencies.add_inputs(&rows, row));
+    encode_write(&[(key, &rows, &dependencies)]).unwrap()
 }
 
 #[test]
@@ -34,7 +37,7 @@ fn a_failed_batch_and_all_later_ones_are_resent_in_order() {
     for number in [2, 3] {
         let (attempt, bytes) = queue.next_batch("west", NodeId(1), START.plus_millis(50)).unwrap();
         assert!(bytes.len() < 200, "the batch is compressed");
-        assert_eq!(decode_batch(&bytes).unwrap()[0][0].predecessor, Hlc(number));
+        assert_eq!(decode_batch(&bytes).unwrap()[0][0].rows.base().hlc, Hlc(number));
         queue.finish(attempt, true, START);
     }
     assert!(queue.is_empty());

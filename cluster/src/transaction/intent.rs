@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use gyre_storage::{BulkRows, Hlc, KeyRef, Record, Slot, Version};
 
+use super::dependencies::Dependencies;
 use crate::key::KeyBuf;
 use crate::level::QuorumMode;
 use crate::node::NodeId;
@@ -31,9 +32,9 @@ pub struct TransactionPart {
     pub(crate) key: KeyBuf,
     /// The [digest](Record::digest) of the record that the transaction has read.
     pub read_digest: u64,
-    /// The timestamp of the newest row that the transaction has read from the key. Other datacenters wait for that row.
-    pub(crate) predecessor: Hlc,
-    /// Whether another datacenter has already committed the rows. If so, only `predecessor` is validated.
+    /// The rows that other datacenters must have first.
+    pub(crate) dependencies: Dependencies,
+    /// Whether another datacenter has already committed the rows. If so, only `dependencies` are validated.
     pub(crate) is_shipped: bool,
     /// The rows that the transaction writes to the key, or [`Record::ABSENT`] if it only reads the key.
     pub rows: Record,
@@ -69,7 +70,7 @@ impl TransactionPart {
         TransactionPart {
             key,
             read_digest,
-            predecessor: Hlc::ZERO,
+            dependencies: Dependencies::NONE,
             is_shipped: false,
             rows,
             needs_validation: true,
@@ -106,7 +107,7 @@ impl TransactionPart {
     /// since the transaction read it, and any rows that the transaction writes must be newer than the record.
     pub(crate) fn passes_validation(&self, record: &Record) -> bool {
         if self.is_shipped {
-            return record.newest_version().hlc >= self.predecessor;
+            return self.dependencies.are_met_by(self.key(), record);
         }
         let are_rows_newer = !self.is_write() || record.newest_version() < self.rows.newest_version();
         are_rows_newer && record.digest() == self.read_digest

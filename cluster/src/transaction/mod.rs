@@ -9,10 +9,12 @@
 //!    visible. The outcome is then decided by [Paxos](paxos).
 //! 3. If a key has changed since it was read, the transaction runs again.
 
+mod dependencies;
 mod intent;
 pub mod paxos;
 pub(crate) mod wire;
 mod write_set;
 
+pub(crate) use dependencies::Dependencies;
 pub use intent::{Intent, TransactionId, TransactionMembers, TransactionPart};
 pub use write_set::{Evaluation, EvaluationCache, WriteSet, WriteSetEnv};

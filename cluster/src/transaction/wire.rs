@@ -20,6 +20,7 @@
 
 use gyre_storage::{Hlc, KeyRef, Record, SLOTS};
 
+use super::dependencies::Dependencies;
 use super::intent::BulkPart;
 use super::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord, Vote};
 use super::{Intent, TransactionId, TransactionMembers, TransactionPart};
@@ -52,7 +53,9 @@ impl Intent {
             out.extend([part.key().db, u8::from(part.needs_validation)]);
             put_length_prefixed(&mut out, part.key().key);
             out.extend_from_slice(&part.read_digest.to_le_bytes());
-            put_option(&mut out, part.is_shipped.then_some(part.predecessor.0), put_u64);
+            put_option(&mut out, part.is_shipped.then_some(&part.dependencies), |out, dependencies| {
+                dependencies.put(out)
+            });
             put_length_prefixed(&mut out, part.rows.encoded());
             put_option(&mut out, part.bulk.as_ref(), |out, bulk| {
                 out.extend_from_slice(
@@ -79,8 +82,8 @@ impl Intent {
         while reader.expect_end().is_err() {
             let (db, needs_validation) = (reader.u8()?, reader.bool()?);
             let (key, read_digest) = (KeyBuf::of(KeyRef::new(db, reader.length_prefixed()?)), reader.u64()?);
-            let predecessor = reader.option(Reader::u64)?;
-            let (is_shipped, predecessor) = (predecessor.is_some(), predecessor.map_or(Hlc::ZERO, Hlc));
+            let dependencies = reader.option(Dependencies::read)?;
+            let (is_shipped, dependencies) = (dependencies.is_some(), dependencies.unwrap_or_default());
             let rows = Record::decode(reader.length_prefixed()?).map_err(|_| Malformed)?;
             let bulk = reader.option(|reader| {
                 let (chunks, oldest_timestamp) = (reader.u32()?..reader.u32()?, Hlc(reader.u64()?));
@@ -89,7 +92,7 @@ impl Intent {
             parts.push(TransactionPart {
                 key,
                 read_digest,
-                predecessor,
+                dependencies,
                 is_shipped,
                 rows,
                 needs_validation,
@@ -231,7 +234,7 @@ mod tests {
                     value.map_or(Record::ABSENT, |value| Record::from_register(version, None, Some(&value)));
                 TransactionPart {
                     is_shipped: false,
-                    predecessor: Hlc::ZERO,
+                    dependencies: Dependencies::NONE,
                     key: KeyBuf::of(KeyRef::new(db, &key)),
                     read_digest,
                     rows,

@@ -12,10 +12,11 @@ mod remote;
 
 use std::ops::Range;
 
-use gyre_storage::{Cell, Hlc, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
+use gyre_storage::{Cell, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
 use hashbrown::HashTable;
 
 use super::TransactionPart;
+use super::dependencies::Dependencies;
 use crate::key::KeyBuf;
 use crate::rmw::{self, ExpiryChange, NewRow, Rmw, RmwError, RmwReply, SetCondition, limits};
 use crate::topology::DatabaseRange;
@@ -52,8 +53,7 @@ struct Entry {
     key: KeyBuf,
     /// The digest of the record as the transaction first read it.
     read_digest: u64,
-    /// See [`TransactionPart::predecessor`].
-    predecessor: Hlc,
+    dependencies: Dependencies,
     /// The record as the transaction first read it. `None` until `current` differs from it.
     original: Option<Record>,
     /// The record with the transaction's own rows applied.
@@ -124,7 +124,7 @@ impl WriteSet {
         if self.position(key).is_some() {
             return;
         }
-        let (read_digest, predecessor) = (record.digest(), record.newest_effective_version().hlc);
+        let read_digest = record.digest();
         let (current, original) = match self.flush_version(key.db) {
             // A purge marker (the placeholder for a garbage-collected key) ignores flush versions. Replace
             // it, so that later writes get versions above the flush version.
@@ -139,7 +139,7 @@ impl WriteSet {
         self.entries.push(Entry {
             key,
             read_digest,
-            predecessor,
+            dependencies: Dependencies::NONE,
             original,
             current,
             written_rows: Record::ABSENT,
@@ -213,6 +213,11 @@ impl WriteSet {
         self.written_bytes -= entry.written_rows.bytes();
         let version = (env.version_after)(entry.current.newest_version());
         let row = row.to_row(key, version);
+        if gyre_commands::datacenter_of(env.writer_id).is_some() {
+            let original = entry.original.as_ref().unwrap_or(&entry.current);
+            entry.dependencies.add_timestamp(original.newest_effective_version().hlc);
+            entry.dependencies.add_inputs(original, &row);
+        }
         if row.cell == Cell::Register {
             // A register row supersedes all earlier rows, so they need not be stored.
             entry.written_rows = Record::from_row(&row);
@@ -292,7 +297,7 @@ impl WriteSet {
             let bulk = entry.bulk.map(|bulk| Box::new(bulk.into_part(&mut chunk_count)));
             TransactionPart {
                 bulk,
-                predecessor: entry.predecessor,
+                dependencies: entry.dependencies,
                 ..TransactionPart::new(entry.key, entry.read_digest, rows)
             }
         };

@@ -33,6 +33,7 @@ use crate::node::NodeId;
 use crate::outcome::Failure;
 use crate::ring::bit;
 use crate::rmw::{NewBody, NewRow, RmwReply};
+use crate::transaction::Dependencies;
 
 /// The replicas that are asked to accept a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +105,7 @@ impl Acceptors {
 #[derive(Debug)]
 pub(super) struct CasRound {
     row: NewRow,
+    dependencies: Dependencies,
     version: Version,
     pub(super) reply: RmwReply,
     /// This field and the next two are sent in [`Message::Cas`], which describes them.
@@ -161,6 +163,7 @@ impl CasRound {
         let previous_counter = (updates_all_replicas && matches!(row.cell, Cell::Counter { .. }))
             .then(|| record.clone().detach_from_cache());
         CasRound {
+            dependencies: cx.dependencies(replicas, record, &row.to_row(cx.key, rmw.version)),
             row,
             version: rmw.version,
             reply,
@@ -256,7 +259,7 @@ impl CasRound {
     /// reported a conflict or were not asked.
     fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         self.is_decided = true;
-        cx.ship_row(&write.replicas, &self.row.to_row(cx.key, self.version));
+        cx.ship_row(&write.replicas, &self.row.to_row(cx.key, self.version), &self.dependencies);
         write.required_local_index = write.replicas.index_of(cx.env.config.node);
         write
             .required_local_index

@@ -11,6 +11,7 @@ use crate::coordinator::context::Context;
 use crate::coordinator::operation::Action;
 use crate::coordinator::write::WriteRound;
 use crate::level::QuorumStatus;
+use crate::transaction::Dependencies;
 
 impl RmwOp {
     /// The version of the tombstone that must precede this RMW's row, if any.
@@ -26,6 +27,7 @@ impl RmwOp {
         write.send(
             cx,
             &Row { key: cx.key, cell: Cell::Register, version, expiry: None, body: Body::Tombstone },
+            &Dependencies::NONE,
         );
         (self.phase, self.write_round) = (RmwPhase::DeletingExpired, Some(write));
         self.advance_deletion(cx)

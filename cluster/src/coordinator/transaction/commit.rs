@@ -359,7 +359,7 @@ impl CommitOp {
             // The key has changed, and a retry that reads only this node's records would not be allowed to
             // commit. Keeping the locks for such a retry would only delay other operations.
             _ if self.is_shipped() => {
-                // The other replicas may have the predecessor.
+                // The other replicas may have the dependencies.
                 (self.is_abstaining, self.has_failed_validation) = (true, true);
                 self.prepare(cx)
             }

@@ -6,7 +6,7 @@
 //! The wait-die rule prevents deadlock: a transaction waits for a lock that a younger transaction holds, and
 //! is rejected if an older transaction holds the lock.
 
-use gyre_storage::{Hlc, PREFETCH_KEYS_MAX, Projection, Version};
+use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Version};
 
 use super::key_locks::KeyLocks;
 use super::participant::{Requester, reply_message};
@@ -68,7 +68,7 @@ pub(super) fn validate(
     if part.needs_validation && must_yield(cx.env, cx.now.mono, key.hash64(), rank) {
         return Some(Validation::Failed(Reason::Busy));
     }
-    if part.is_shipped && part.predecessor == Hlc::ZERO {
+    if part.is_shipped && part.dependencies.is_empty() {
         return Some(Validation::Unchanged);
     }
     if part.is_write() && !part.is_shipped && !cx.shell.begin_rmw(key, part.rows.newest_version()) {

@@ -14,7 +14,7 @@
 //! response = CHANGED
 //!         or NOT_CACHED
 //!         or REJECTED | error code
-//!         or DONE | repeated name bytes | length, summary | length, rows | reply
+//!         or DONE | repeated name bytes | length, summary | length, rows | dependencies | reply
 //! ```
 
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
@@ -22,6 +22,7 @@ use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 use super::evaluation_cache::{EvaluationCache, state_id};
 use super::{WriteSet, WriteSetEnv};
 use crate::rmw::{Rmw, RmwError, RmwReply, limits};
+use crate::transaction::Dependencies;
 use crate::wire::{Malformed, Reader, put_length_prefixed, put_u64, put_version};
 
 /// The estimated cost of a round trip, expressed as an equivalent number of transferred bytes.
@@ -159,6 +160,7 @@ impl WriteSet {
         let entry = copy.entry_mut(key);
         put_length_prefixed(&mut out, &entry.current.encode_summary().ok_or(Malformed)?);
         put_length_prefixed(&mut out, entry.written_rows.encoded());
+        entry.dependencies.put(&mut out);
         reply.encode(&mut out);
         Ok(out)
     }
@@ -181,12 +183,14 @@ impl WriteSet {
             usize::try_from(reader.u64()?).map_err(|_| Malformed)?.saturating_add(self.repeated_name_bytes);
         let (summary, rows) =
             (Record::decode_summary(reader.length_prefixed()?).ok_or(Malformed)?, read_rows(reader)?);
+        let dependencies = Dependencies::read(reader)?;
         let reply = RmwReply::decode(reader.take_remaining()).map_err(|_| Malformed)?;
         let result = limits::check_repeated_name_bytes(name_bytes).map(|()| reply);
         if result.is_ok() && !rows.is_absent() {
             let entry = self.entry_mut(key);
             debug_assert!(entry.remote_budget_bytes.is_some(), "a write is the only access to its key");
             let old_bytes = entry.written_rows.bytes();
+            entry.dependencies.add_unmet(key, &dependencies, &entry.written_rows);
             add_rows(&mut entry.written_rows, key, &rows);
             // If the RMW has deleted the collection, the summary is the whole record, so the key is no longer
             // remote.

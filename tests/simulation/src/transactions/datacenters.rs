@@ -37,8 +37,17 @@ const OTHER_WRITES: [(&str, &str); 9] = [
     ("ZREM board other", "ZCARD board"),
     ("HSET hash # value", "HLEN hash"),
 ];
-/// Each reads accounts whose balances add up to zero.
-const AUDITS: [&str; 2] = ["MGET shared:0 shared:1 shared:2", "MGET owned:0 owned:1 owned:2"];
+/// Sets of three accounts whose balances add up to zero: how to add to account `#`, and how to read it.
+const LEDGERS: [(&str, &str); 4] = [
+    ("INCRBY shared:#", "GET shared:#"),
+    ("HINCRBY fields:# shared", "HGET fields:# shared"),
+    ("EVAL add 1 owned:#", "GET owned:#"),
+    ("HINCRBY fields:# owned", "HGET fields:# owned"),
+];
+
+fn audit(read: &str) -> Vec<String> {
+    ["0", "1", "2"].map(|account| read.replace('#', account)).into()
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Effect {
@@ -74,8 +83,7 @@ impl World {
         self.transactions.last_id += 1;
         let (id, levels) = (self.transactions.last_id, self.levels());
         let (lines, effect) = self.pick_commands(address.node, id);
-        let is_transaction =
-            lines.len() > 1 || matches!(effect, Effect::Audits) || self.env.random.chance(200);
+        let is_transaction = lines.len() > 1 || self.env.random.chance(200);
         let worker = self.task_worker(address);
         let (host, executor) = (worker.host.clone(), Rc::clone(&worker.executor));
         worker.tasks.spawn(async move {
@@ -109,10 +117,10 @@ impl World {
             && wan.queue_bytes.is_none()
             && self.plan.partition_in_half.is_some_and(|(start, _)| now < start);
         let (random, expected) = (&mut self.env.random, &mut self.transactions.merged);
-        let transfer = |command: &str, from: usize| {
-            vec![format!("{command}:{from} -{id}"), format!("{command}:{} {id}", (from + 1) % 3)]
-        };
-        match random.index(14) {
+        let ((add, read), account) = (random.pick(&LEDGERS), random.index(3));
+        let add_to = |account: usize| add.replace('#', &(account % 3).to_string());
+        let may_add = !add.contains("owned") || wan.datacenter_of(node) == 0;
+        match random.index(20) {
             counter @ 0..4 => {
                 expected.counts[counter].1 += 1;
                 let expire = (counter == 1).then(|| "EXPIRE volatile 100000000".into());
@@ -126,10 +134,13 @@ impl World {
                 state.0 = None;
                 (vec![format!("SREM set {member}")], Effect::Removes(member))
             }
-            6 => (transfer("INCRBY shared", random.index(3)), Effect::Other),
-            // These scripts overwrite the balances, so only one datacenter runs them.
-            7 | 8 if self.plan.datacenters.is_some_and(|plan| plan.datacenter_of(node) == 0) => {
-                (transfer("EVAL add 1 owned", random.index(3)), Effect::Other)
+            6..9 | 13 | 14 if may_add => (
+                vec![format!("{} -{id}", add_to(account)), format!("{} {id}", add_to(account + 1))],
+                Effect::Other,
+            ),
+            // A single command also writes a total that includes the earlier transfers.
+            15 if may_add && !add.starts_with("EVAL") => {
+                (vec![format!("{} 0", add_to(account))], Effect::Other)
             }
             9 | 10 => (vec![random.pick(&OTHER_WRITES).0.replace('#', &id.to_string())], Effect::Other),
             11 | 12 if is_undisturbed => {
@@ -141,7 +152,7 @@ impl World {
                     Effect::Sees(due_count.try_into().expect("the count is small")),
                 )
             }
-            _ => (vec![random.pick(&AUDITS).into()], Effect::Audits),
+            _ => (audit(read), Effect::Audits),
         }
     }
 
@@ -198,10 +209,9 @@ impl World {
                 "the filter lacks {member}"
             );
         }
-        for audit in AUDITS {
-            let total =
-                audit.split(' ').skip(1).map(|key| number(&format!("GET {key}"))).sum::<Result<i64, _>>()?;
-            ensure!(total == 0, "the balances of {audit} add up to {total}");
+        for (_, read) in LEDGERS {
+            let total = audit(read).iter().map(|line| number(line)).sum::<Result<i64, _>>()?;
+            ensure!(total == 0, "the balances of {read} add up to {total}");
         }
         OTHER_WRITES.into_iter().try_for_each(|(_, read)| self.converged_reply(read).map(drop))
     }
