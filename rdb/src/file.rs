@@ -16,6 +16,9 @@ use crate::{Error, Unsupported, Value, payload};
 /// The first RDB version whose files end with a checksum.
 const CHECKSUM_VERSION_MIN: u32 = 5;
 
+/// See [`FileItem::LargeEntry`].
+pub const LARGE_PAYLOAD_BYTES_MIN: usize = 1 << 20;
+
 // The opcodes. Each one identifies a kind of item that does not hold a key.
 const SLOT_INFO: u8 = 244;
 const MODULE_AUX: u8 = 247;
@@ -32,17 +35,20 @@ const END: u8 = 255;
 #[derive(Clone, Debug, PartialEq)]
 pub enum FileItem {
     Entry(DumpEntry),
+    /// A collection of at least [`LARGE_PAYLOAD_BYTES_MIN`], as a validated `DUMP` payload. Decoded, it would take
+    /// several times as much memory. Streams and hashes with expiring fields are always decoded.
+    LargeEntry(DumpEntry<Vec<u8>>),
     /// The source code of a function library.
     Library(Vec<u8>),
 }
 
 /// A key in an RDB file, with its value and expiry.
 #[derive(Clone, Debug, PartialEq)]
-pub struct DumpEntry {
+pub struct DumpEntry<V = Result<Value, Unsupported>> {
     pub db: u64,
     pub key: Vec<u8>,
     /// The value, or a description of it if Gyre does not support it.
-    pub value: Result<Value, Unsupported>,
+    pub value: V,
     /// The time at which the key expires, as a Unix time in milliseconds.
     pub expiry_ms: Option<u64>,
 }
@@ -102,13 +108,27 @@ impl<R: Read> RdbReader<R> {
                 MODULE_AUX => source.length().and_then(|_| crate::modules::skip_items(source))?,
                 SLOT_INFO => drop((source.length()?, source.length()?, source.length()?)),
                 FUNCTION => return Ok(Some(FileItem::Library(source.string()?))),
-                type_code => {
-                    let key = source.string()?;
-                    let value = value::read(source, type_code, self.dialect, None)?;
-                    return Ok(Some(FileItem::Entry(DumpEntry { db: self.db, key, value, expiry_ms })));
-                }
+                type_code => return self.read_entry(type_code, expiry_ms).map(Some),
             }
         }
+    }
+
+    fn read_entry(&mut self, type_code: u8, expiry_ms: Option<u64>) -> Result<FileItem, Error> {
+        let (db, key, source) = (self.db, self.source.string()?, &mut self.source);
+        let value = if value::is_plain_collection(type_code) {
+            source.copy = Some(vec![type_code]);
+            let mut is_whole = true;
+            let last_part = value::read(source, type_code, self.dialect, Some(&mut |_| is_whole = false))?;
+            let payload = payload::seal(source.copy.take().expect("the value has been copied"));
+            if payload.len() >= LARGE_PAYLOAD_BYTES_MIN {
+                return Ok(FileItem::LargeEntry(DumpEntry { db, key, value: payload, expiry_ms }));
+            }
+            // The first pass has checked the size.
+            if is_whole { last_part } else { Ok(payload::restore(&payload, u64::MAX)?) }
+        } else {
+            value::read(source, type_code, self.dialect, None)?
+        };
+        Ok(FileItem::Entry(DumpEntry { db, key, value, expiry_ms }))
     }
 
     fn verify_checksum(&mut self) -> Result<(), Error> {

@@ -26,7 +26,7 @@ mod value;
 pub use aof::AofReader;
 pub use encode::EXPIRING_HASH;
 pub use error::{Error, Unsupported};
-pub use file::{DumpEntry, FileItem, RdbReader, RdbWriter};
+pub use file::{DumpEntry, FileItem, LARGE_PAYLOAD_BYTES_MIN, RdbReader, RdbWriter};
 pub use modules::{BloomFilter, BloomLayer};
 pub use payload::{PayloadWriter, dump, dump_libraries, restore, restore_in_parts, restore_libraries};
 pub use stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamEntry, StreamValue};

@@ -13,10 +13,10 @@ use crate::Error;
 
 const CORRUPT: Error = Error::Malformed("invalid LZF-compressed string");
 
-/// Decompresses `input`, which must yield exactly `length` bytes. Memory is allocated only as the output
-/// grows.
+/// Decompresses `input`, which must yield exactly `length` bytes. `length` may be wrong, so
+/// only a limited amount of memory is allocated in advance.
 pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
-    let (mut out, mut unread) = (Vec::new(), input);
+    let (mut out, mut unread) = (Vec::with_capacity(u16::try_from(length).unwrap_or(u16::MAX).into()), input);
     while let Some(&control) = unread.split_off_first() {
         let length_bits = usize::from(control >> 5);
         if length_bits == 0 {

@@ -29,6 +29,8 @@ pub(crate) struct Source<R> {
     input: R,
     /// The running checksum of the input, if enabled.
     checksum: Option<Digest<'static, u64, Table<16>>>,
+    /// If set, receives a copy of the input.
+    pub(crate) copy: Option<Vec<u8>>,
     value_bytes_max: u64,
     /// The part of `value_bytes_max` that remains for the current value.
     remaining_bytes: u64,
@@ -37,7 +39,7 @@ pub(crate) struct Source<R> {
 impl<R: Read> Source<R> {
     /// Reads from `input`. Each value may use up to `value_bytes_max` bytes of memory.
     pub(crate) fn new(input: R, value_bytes_max: u64) -> Source<R> {
-        Source { input, checksum: None, value_bytes_max, remaining_bytes: value_bytes_max }
+        Source { input, checksum: None, copy: None, value_bytes_max, remaining_bytes: value_bytes_max }
     }
 
     /// Starts computing the checksum.
@@ -79,12 +81,15 @@ impl<R: Read> Source<R> {
         Ok(bytes)
     }
 
+    fn consume(&mut self, bytes: &[u8]) {
+        self.checksum.iter_mut().for_each(|checksum| checksum.update(bytes));
+        self.copy.iter_mut().for_each(|copy| copy.extend_from_slice(bytes));
+    }
+
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes)?;
-        if let Some(checksum) = &mut self.checksum {
-            checksum.update(&bytes);
-        }
+        self.consume(&bytes);
         Ok(bytes)
     }
 
@@ -100,9 +105,7 @@ impl<R: Read> Source<R> {
         if (bytes.len() as u64) < count {
             return Err(Error::Truncated);
         }
-        if let Some(checksum) = &mut self.checksum {
-            checksum.update(&bytes);
-        }
+        self.consume(&bytes);
         Ok(bytes)
     }
 

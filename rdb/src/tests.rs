@@ -153,6 +153,7 @@ fn files_round_trip_through_the_writer() {
             RdbReader::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap).collect();
         for item in &items {
             match item {
+                FileItem::LargeEntry(_) => panic!("the files are small"),
                 FileItem::Library(source) => writer.add_library(source).unwrap(),
                 FileItem::Entry(entry) => {
                     let payload = dump(entry.value.as_ref().unwrap());
@@ -222,7 +223,7 @@ fn unsupported_values_are_reported_and_skipped() {
     file.extend_from_slice(b"\xff\0\0\0\0\0\0\0\0");
     let values = RdbReader::open(&file[..], VALUE_BYTES_MAX).unwrap().map(|item| match item.unwrap() {
         FileItem::Entry(entry) => entry.value.map_err(|unsupported| unsupported.to_string()),
-        FileItem::Library(_) => panic!("unexpected library"),
+        item => panic!("unexpected item: {item:?}"),
     });
     let hash = Value::ExpiringHash(vec![(b"f".to_vec(), b"v".to_vec(), None)]);
     let expected = [
@@ -336,6 +337,25 @@ fn value() -> impl Strategy<Value = Value> {
         prop::collection::vec((string(), string()), 0..99).prop_map(Value::Hash),
         stream().prop_map(Value::Stream),
     ]
+}
+
+#[test]
+fn only_a_large_collection_stays_encoded() {
+    let list = |len| Value::List(vec![vec![b'v'; 1_000]; len]);
+    let mut writer = RdbWriter::new(Vec::new(), Dialect::Redis).unwrap();
+    for len in [2_000, 200] {
+        writer.add_entry(3, b"key", Some(7), &dump(&list(len))).unwrap();
+    }
+    let file = writer.finish().unwrap();
+    let items = Vec::from_iter(RdbReader::open(&file[..], u64::MAX).unwrap().map(Result::unwrap));
+    let [FileItem::LargeEntry(large), FileItem::Entry(small)] = &items[..] else {
+        panic!("wrong kinds of item")
+    };
+    assert_eq!(
+        (large.db, large.expiry_ms, restore(&large.value, u64::MAX).unwrap()),
+        (3, Some(7), list(2_000))
+    );
+    assert_eq!(small.value, Ok(list(200)));
 }
 
 proptest! {

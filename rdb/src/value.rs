@@ -17,6 +17,11 @@ pub enum Dialect {
     Valkey,
 }
 
+/// Whether `type_code` denotes a list, set, sorted set or hash that has any size, and no expiring fields.
+pub(crate) fn is_plain_collection(type_code: u8) -> bool {
+    matches!(type_code, 1..=5 | 14 | 18)
+}
+
 /// Decodes a value of the RDB type `type_code`. `Ok(Err(_))` describes a value that Gyre does not support.
 /// That value has been skipped, so the caller can continue reading.
 pub(crate) fn read<R: Read>(

@@ -178,6 +178,9 @@ fn import_rdb<R: BufRead>(
                 entry.value.iter_mut().for_each(|value| value.map_field_expiries(map_expiry));
                 queue_entry(&mut sink, summary, &entry, entry.expiry_ms.map(map_expiry))?;
             }
+            Ok(FileItem::LargeEntry(DumpEntry { db, key, value, expiry_ms })) => {
+                sink.queue_key(db, &key, expiry_ms.map(map_expiry), ImportValue::DumpPayload(&value))?;
+            }
             Err(read_error) => error = Some(read_error),
         }
     }

@@ -9,7 +9,7 @@ use redis::{Cmd, Connection, RedisResult};
 use crate::worker::node::wall_us;
 
 /// A smaller `DUMP` payload always fits in one `RESTORE`.
-pub(super) const PAYLOAD_BYTES_MIN: usize = 1 << 20;
+pub(super) const PAYLOAD_BYTES_MIN: usize = gyre_rdb::LARGE_PAYLOAD_BYTES_MIN;
 /// `RESTORE` needs memory for several copies of its payload, so the payload is limited to this share of `memory`.
 const MEMORY_DIVISOR: usize = 4;
 /// The approximate size of the commands in one round trip.
