@@ -36,7 +36,8 @@ pub(super) const MARKS_MAX: usize = 1_024;
 /// Soft limit on the total size of the records in one step, in bytes. A record that is larger than this limit
 /// is sent alone.
 pub(super) const RECORDS_BYTES_MAX: usize = 256 << 10;
-/// Soft limit on the memory used by the elements of one step, in bytes.
+/// Soft limit on the memory used by the elements of one step, in bytes. It is lower on a node with little
+/// memory, because each side holds several copies of them.
 const ELEMENTS_BYTES_MAX: usize = 4 << 20;
 
 /// A range divided into subranges of equal length.
@@ -337,8 +338,7 @@ fn read_elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput,
     let ElementsPage { record, next } = store.elements_page(
         KeyRef::new(db, &key),
         &request.differing_buckets,
-        request.from,
-        ELEMENTS_BYTES_MAX,
+        request.from, store.spill_space().buffer_bytes().clamp(RECORDS_BYTES_MAX, ELEMENTS_BYTES_MAX),
     )?;
     Ok(WorkOutput::Elements { entry: Some(KeyRecord::new(db, &key, record)), next })
 }
