@@ -29,6 +29,7 @@ mod repair;
 mod reply;
 
 use gyre_storage::{KeyRef, Projection, Record};
+use smallvec::SmallVec;
 
 pub(crate) use self::delta::{DeltaExchangeOp, DeltaRepair};
 use self::digest_retry::DigestRetries;
@@ -44,7 +45,7 @@ use super::statistics::OperationClass;
 use crate::level::{Level, Quorum};
 use crate::message::{Message, Reason};
 use crate::outcome::{Failure, Outcome};
-use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
+use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 
 /// Nodes spread their reads by starting at one of this many positions of a preference list.
@@ -132,7 +133,7 @@ enum ReadPhase {
 #[derive(Debug)]
 pub(crate) struct ReadRound {
     replicas: Replicas,
-    replies: [ReplicaReply; PREFERENCE_LIST_LEN_MAX],
+    replies: SmallVec<[ReplicaReply; 3]>,
     phase: ReadPhase,
     level: Level,
     /// The quorum that must reply. During read repair, this field also tracks the replicas that hold the
@@ -183,7 +184,7 @@ impl ReadRound {
         round: u8,
         mode: ReadMode,
     ) -> ReadRound {
-        let mut replies = <[ReplicaReply; PREFERENCE_LIST_LEN_MAX]>::default();
+        let mut replies = SmallVec::from_iter((0..replicas.len()).map(|_| ReplicaReply::NotContacted));
         let local_index = replicas.owner_index_of(cx.env.config.node);
         if let Some(local_reply) = local_index.and_then(|index| replies.get_mut(index)) {
             *local_reply = ReplicaReply::RecordRequested;
@@ -568,7 +569,7 @@ impl ReadRound {
 
     /// The mask of the replicas whose replies satisfy `predicate`.
     fn mask(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> u16 {
-        let replies = self.replies.iter().take(self.replicas.len()).enumerate();
+        let replies = self.replies.iter().enumerate();
         replies.filter(|(_, reply)| predicate(reply)).fold(0, |mask, (index, _)| mask | bit(index))
     }
 }

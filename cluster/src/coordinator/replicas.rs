@@ -103,6 +103,7 @@ impl Replicas {
     }
 
     /// The position at which `node` is the contact.
+    #[inline]
     pub(crate) fn index_of(&self, node: NodeId) -> Option<usize> {
         self.contacts.iter().take(self.len()).position(|&contact| contact == node)
     }
@@ -120,10 +121,10 @@ impl Replicas {
 
     /// Sorts `indexes` into four groups, keeping the order within each: up-to-date owners, hint holders that
     /// were appended to the preference list, stale owners, and finally fallbacks, which may not have the key.
-    pub(crate) fn sort_by_preference(
-        self,
-        indexes: impl Iterator<Item = usize> + Clone,
-    ) -> impl Iterator<Item = usize> + Clone {
+    pub(crate) fn sort_by_preference<I: Iterator<Item = usize> + Clone>(
+        &self,
+        indexes: I,
+    ) -> impl Iterator<Item = usize> + Clone + use<I> {
         let (fallbacks, stale, extra_hint_holders) = (self.fallbacks, self.stale, self.extra_hint_holders());
         let indexes_in = move |mask: u16| indexes.clone().filter(move |&index| mask & bit(index) != 0);
         indexes_in(!(fallbacks | stale))
@@ -194,10 +195,10 @@ impl Replicas {
     /// Sorts `indexes` into the order in which their nodes should be contacted. This is like
     /// [`sort_by_preference`](Replicas::sort_by_preference), except that during a ring transition the
     /// positions that count toward the quorums of both rings come first.
-    pub(crate) fn contact_order(
-        self,
-        indexes: impl Iterator<Item = usize> + Clone,
-    ) -> impl Iterator<Item = usize> {
+    pub(crate) fn contact_order<I: Iterator<Item = usize> + Clone>(
+        &self,
+        indexes: I,
+    ) -> impl Iterator<Item = usize> + use<I> {
         let OwnerMasks { old, new } = self.quorum_masks;
         let in_one_ring = if new == 0 { 0 } else { old ^ new };
         let order = self.sort_by_preference(indexes);
@@ -318,6 +319,7 @@ impl Replicas {
 
     /// The replica set for an operation that needs no disk space. Includes the owners with full disks if
     /// `quorum` cannot be met without them.
+    #[inline]
     pub(crate) fn for_read_or_delete(self, quorum: Quorum) -> Replicas {
         if quorum.is_met_with(self.countable_contacts()) { self } else { self.with_disk_full_owners() }
     }

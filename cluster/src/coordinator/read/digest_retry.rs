@@ -17,7 +17,6 @@ use super::{ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
 use crate::coordinator::shell::OpId;
 use crate::coordinator::timers::POLL_INTERVAL;
-use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::time::MonoMicros;
 
 /// The time limit for digest retries is the request timeout divided by this number, which gives one second
@@ -39,7 +38,7 @@ pub(super) struct DigestRetries {
     /// When the last pause began.
     paused_at: Option<MonoMicros>,
     /// Each replica's most recent digest, as saved by `save_digests` at the end of a pause.
-    digests: [Option<u64>; PREFERENCE_LIST_LEN_MAX],
+    digests: Vec<Option<u64>>,
 }
 
 /// A read that is fetching the diverged copies of a large record.
@@ -134,6 +133,7 @@ impl ReadRound {
     /// not count as a change.
     fn save_digests(&mut self) -> bool {
         let mut has_changed = false;
+        self.digest_retries.digests.resize(self.replies.len(), None);
         for (reply, previous) in self.replies.iter().zip(&mut self.digest_retries.digests) {
             let digest = match reply {
                 ReplicaReply::Record(record) => record.digest(),
