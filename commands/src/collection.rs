@@ -7,7 +7,7 @@
 use gyre_protocol::Reply;
 use gyre_storage::{ElementId, ElementKind, SpillSpace};
 
-use crate::args::is_keyword;
+use crate::args::{is_keyword, parse_text};
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::operation::{RmwReply, put_command};
@@ -108,33 +108,53 @@ pub(crate) enum NameArgs {
     EncodedIds,
 }
 
+/// See [`ElementAccess::named_ids`].
+const PROJECTED_FIELDS_MAX: usize = 256;
+
 /// The options of `ZADD` and `GEOADD`, which precede the members.
 const LEADING_OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
 
 impl ElementAccess {
     /// A superset of the IDs of the elements that the command accesses, given its arguments after the key.
-    /// Returns `None` if the command may access elements that its arguments do not name.
+    /// Returns `None` if the command may access elements that its arguments do not name, or if it names
+    /// so many hash fields that their values may not fit in memory.
     pub(crate) fn named_ids(self, args: &[&[u8]]) -> Option<Vec<ElementId>> {
-        let ElementAccess::Named(kind, name_args) = self else { return None };
+        match self {
+            ElementAccess::Any | ElementAccess::Random => None,
+            ElementAccess::Named(ElementKind::Hash, NameArgs::All | NameArgs::Fields(1))
+                if args.len() > PROJECTED_FIELDS_MAX =>
+            {
+                None
+            }
+            ElementAccess::Named(_, NameArgs::EncodedIds) => {
+                Some(ElementId::decode_all(args.first()?).collect())
+            }
+            ElementAccess::Named(kind, name_args) => Some(
+                name_args.select(args).into_iter().map(|name| ElementId::from_name(kind, name)).collect(),
+            ),
+        }
+    }
+}
+
+impl NameArgs {
+    /// The names among `args`, the arguments after the key.
+    pub(crate) fn select<'a>(self, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
         let is_option = |arg: &&&[u8]| LEADING_OPTIONS.iter().any(|option| is_keyword(arg, option));
-        let element_names: Vec<&[u8]> = match name_args {
+        match self {
             NameArgs::One(index) => args.get(index).copied().into_iter().collect(),
             NameArgs::All => args.to_vec(),
-            NameArgs::Fields(group_len) => args
-                .iter()
-                .copied()
-                .skip_while(|arg| !is_keyword(arg, "fields"))
-                .skip(2)
-                .step_by(group_len)
-                .collect(),
-            NameArgs::EncodedIds => return Some(ElementId::decode_all(args.first()?).collect()),
+            NameArgs::Fields(group_len) => {
+                let mut list = args.iter().copied().skip_while(|arg| !is_keyword(arg, "fields")).skip(1);
+                let count = list.next().and_then(parse_text).unwrap_or(0);
+                list.step_by(group_len).take(count).collect()
+            }
+            NameArgs::EncodedIds => Vec::new(),
             NameArgs::FirstOfPair => args.iter().step_by(2).copied().collect(),
             NameArgs::LastOfGroup(group_len) => {
                 let option_count = args.iter().take_while(is_option).count();
                 args.iter().skip(option_count + group_len - 1).step_by(group_len).copied().collect()
             }
-        };
-        Some(element_names.into_iter().map(|name| ElementId::from_name(kind, name)).collect())
+        }
     }
 }
 

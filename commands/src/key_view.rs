@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 
 use gyre_storage::hyperloglog::HyperLogLog;
 use gyre_storage::{
-    Element, ElementId, ElementKind, ElementScan, Elements, Hlc, LIST_MIDDLE, Patch, Record, SHARED_RANK,
-    SpillSpace, StreamTrim, UnixMillis, Version, outer_position,
+    BulkChange, Element, ElementId, ElementKind, ElementScan, Elements, Hlc, LIST_MIDDLE, Patch, Record,
+    SHARED_RANK, SpillSpace, StreamTrim, UnixMillis, Version, outer_position,
 };
 
 use crate::error::CommandError;
@@ -113,8 +113,8 @@ pub struct KeyView {
     pub(crate) long_reply: Option<Box<RangeReply>>,
     /// Set if the command may take long. See [`KeyView::offloaded`].
     spill_space: Option<SpillSpace>,
-    /// The elements that an offloaded command has removed in bulk. Only [`KeyView::len`] reflects their removal.
-    pub(crate) bulk_removal: Option<Box<ElementScan>>,
+    /// The elements that an offloaded command has changed in bulk. Only [`KeyView::len`] reflects that.
+    pub(crate) bulk_change: Option<Box<(BulkChange, ElementScan)>>,
 }
 
 impl KeyView {
@@ -133,7 +133,7 @@ impl KeyView {
             defers_long_reply: false,
             long_reply: None,
             spill_space: None,
-            bulk_removal: None,
+            bulk_change: None,
         }
     }
 

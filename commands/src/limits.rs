@@ -3,6 +3,7 @@
 //! the length of the field's value times the number of repetitions. A command checks these limits before it
 //! changes anything.
 
+use std::borrow::Borrow;
 use std::collections::BTreeSet;
 
 use gyre_storage::{Element, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
@@ -18,22 +19,22 @@ const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
 /// Checks the size of a reply that contains `elements`. `reply_bytes` gives the size of one element in the
 /// reply. The first occurrence of each element does not count toward the limit, because a reply without
 /// repetitions is no larger than the stored collection.
-pub(crate) fn check_repetitions<'a>(
-    elements: impl Iterator<Item = &'a Element> + Clone,
+pub(crate) fn check_repetitions(
+    elements: impl Iterator<Item = impl Borrow<Element>> + Clone,
     reply_bytes: impl Fn(&Element) -> usize,
 ) -> Result<(), CommandError> {
     let (mut counted_ids, mut repeated_bytes) = (BTreeSet::new(), 0);
     // Most replies are under the limit even if every element is counted. In that case there is no need to
     // find out which elements are repeated.
     let mut running_totals = elements.clone().scan(0, |sum, element| {
-        *sum += reply_bytes(element);
+        *sum += reply_bytes(element.borrow());
         Some(*sum)
     });
     if running_totals.all(|sum| sum <= REPEATED_REPLY_BYTES_MAX) {
         return Ok(());
     }
-    for element in elements.filter(|element| !counted_ids.insert(element.id)) {
-        repeated_bytes += reply_bytes(element);
+    for element in elements.filter(|element| !counted_ids.insert(element.borrow().id)) {
+        repeated_bytes += reply_bytes(element.borrow());
         if repeated_bytes > REPEATED_REPLY_BYTES_MAX {
             return Err(CommandError::text(
                 "ERR repeated elements add more than 128 MiB to the reply: name each element once",

@@ -213,7 +213,7 @@ pub fn apply_offloaded(
     group.key_view.defers_long_reply = true;
     let reply = group.run(commands, None).expect("the commands are offloaded");
     let long_reply = group.key_view.long_reply.take().map(QueryReply::Long);
-    let bulk_write = group.key_view.bulk_removal.take().map(|elements| BulkWrite::remove(*elements));
+    let bulk_write = group.key_view.bulk_change.take().map(|change| BulkWrite::modify(change.0, change.1));
     let row = elements::row_from_key_view(record, group.key_view, now);
     OffloadedEffect { effect: RmwEffect { row, reply, sibling_count_alert: None }, bulk_write, long_reply }
 }

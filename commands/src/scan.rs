@@ -35,8 +35,10 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Page through a sorted set with a cursor; a member that exists during the whole scan appears exactly once"),
 ];
 
-/// Collections with at most this many elements are returned in one call, as in Redis.
+/// Collections with at most this many elements are returned in one call, as in Redis, unless a name or a value
+/// exceeds the size limit.
 const SINGLE_CALL_LEN_MAX: usize = 128;
+const SINGLE_CALL_STRING_BYTES_MAX: usize = 64;
 /// Shifting a 128-bit element ID right by this many bits yields its cursor. A cursor has only 52 bits because
 /// clients may parse it as a 64-bit float, which cannot represent much larger integers exactly. Elements
 /// whose IDs yield the same cursor are returned by the same call.
@@ -74,7 +76,10 @@ fn scan(
     // Redis does not parse the options if the key does not exist.
     let options =
         if length == 0 { ElementScanOptions::DEFAULT } else { ElementScanOptions::parse(options, kind)? };
-    let (elements, count) = if length <= SINGLE_CALL_LEN_MAX {
+    let is_short =
+        |element: Element| element.name().len().max(element.value().len()) <= SINGLE_CALL_STRING_BYTES_MAX;
+    let is_compact = length <= SINGLE_CALL_LEN_MAX && key.scan_all(kind).all(is_short);
+    let (elements, count) = if is_compact {
         (order::scan(key.elements(), kind), length)
     } else {
         let start_id = u128::from(cursor).checked_mul(1 << CURSOR_SHIFT);
@@ -88,10 +93,9 @@ fn scan(
     };
     let (mut elements, mut reply_items) = (elements.peekable(), Vec::new());
     let (mut examined_count, mut last_cursor, mut bytes) = (0, 0, 0);
-    while let Some(element) = elements.next_if(|next| {
-        examined_count < count && (length <= SINGLE_CALL_LEN_MAX || !key.is_batch_full(bytes))
-            || cursor_of(next) == last_cursor
-    }) {
+    while let Some(element) = elements
+        .next_if(|next| examined_count < count && !key.is_batch_full(bytes) || cursor_of(next) == last_cursor)
+    {
         (examined_count, last_cursor) = (examined_count + 1, cursor_of(&element));
         if !element.is_expired(key.now())
             && options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name()))

@@ -61,7 +61,7 @@ pub async fn run_and_notify(
     let keys = Box::pin(read_before(cx, spec, keys_of(cx, command, spec, args))).await;
     let fields = match keys.as_deref() {
         Some([hash]) if spec.class == 'h' && enabled.has_subkey_events() => {
-            Box::pin(read_fields(cx, args, hash)).await
+            Box::pin(read_fields(cx, command, args, hash)).await
         }
         _ => NamedFields::default(),
     };
@@ -143,8 +143,13 @@ async fn read_before<'a>(
 }
 
 /// Reads the state of the fields that `args` name, before the command runs.
-async fn read_fields<'a>(cx: &CommandContext, args: Args<'a>, hash: &KeyTransition<'_>) -> NamedFields<'a> {
-    let mut fields = NamedFields::of(args);
+async fn read_fields<'a>(
+    cx: &CommandContext,
+    command: &CommandSpec,
+    args: Args<'a>,
+    hash: &KeyTransition<'_>,
+) -> NamedFields<'a> {
+    let mut fields = NamedFields::of(command, args);
     let (key, count) = (KeyRef::new(hash.db, hash.name), fields.names.len().to_string());
     let list = [&[&b"FIELDS"[..], count.as_bytes()], &fields.names[..]].concat();
     if !fields.writes_all

@@ -25,6 +25,8 @@ const CHUNK_NAME_BYTES: usize = 512 << 10;
 pub enum BulkChange {
     /// Adds them to a key that the same transaction has just deleted.
     Replace,
+    /// Overwrites the existing elements with the same IDs.
+    Update,
     Remove,
 }
 
@@ -64,6 +66,8 @@ impl BulkRows {
                 if change == BulkChange::Replace {
                     patch.put_element(&element);
                     (*count, rows.added_bytes) = (*count + 1, rows.added_bytes + element.memory_bytes());
+                } else if change == BulkChange::Update {
+                    patch.put_element(&element);
                 } else {
                     patch.delete(element.id);
                     *count -= 1;

@@ -263,14 +263,42 @@ fn a_group_reads_a_large_stream_in_parts_and_drops_a_consumer_in_bulk() {
     let mut client = cluster.client(0);
     client.pipeline(&Vec::from_iter((0..LEN).map(|number| format!("XADD s * f {}", value(number)))));
     client.run("XGROUP CREATE s g 0");
-    let [first, second] = ["a", "b"].map(|consumer| {
-        let mut streams = client.run(&format!("XREADGROUP GROUP g {consumer} STREAMS s >")).array();
-        streams.remove(0).array().remove(1).array().len()
-    });
-    assert!(first > 0 && first + second <= LEN);
+    let mut read = |consumer| match client.run(&format!("XREADGROUP GROUP g {consumer} STREAMS s >")) {
+        Reply::Array(mut streams) => streams.remove(0).array().remove(1).array().len(),
+        _ => 0,
+    };
+    let (first, second) = (read("a"), ["b"; 4].map(&mut read).iter().sum::<usize>());
+    assert!(first > 0 && second > 0 && first + second == LEN, "{first} and {second} entries");
     let claimed = client.run("XAUTOCLAIM s g a 0 0 COUNT 9999999 JUSTID").array().remove(1);
     assert_eq!(claimed.array().len(), first);
     assert_eq!(client.run("XGROUP DELCONSUMER s g a").integer().try_into(), Ok(first));
     assert_eq!(client.run("XPENDING s g").array().remove(0).integer().try_into(), Ok(second));
     assert_eq!(client.run("XINFO CONSUMERS s g").array().len(), 1);
+}
+
+#[test]
+fn commands_that_name_more_fields_than_fit_in_memory_use_bounded_memory() {
+    const LEN: usize = 12_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let (mut client, long_value) = (cluster.client(0), |number| value(number).repeat(6));
+    fill(&mut client, "HSET h", 0..LEN, |number| format!("{number} {}", long_value(number)));
+    assert!(client.run("HSCAN h 0 COUNT 99999").array().remove(1).array().len() < 2_000);
+    // The last two names are a repeated one and a missing one.
+    let names = Vec::from_iter((0..LEN).chain([0, LEN]).map(|number| number.to_string())).join(" ");
+    let list = format!("FIELDS {} {names}", LEN + 2);
+    let mut check = |line: String, [each, repeated]: [i64; 2]| {
+        let numbers = client.run(&line).array().into_iter().map(Reply::integer);
+        assert!(numbers.eq(std::iter::repeat_n(each, LEN).chain([repeated, -2])), "{line:.20}");
+    };
+    check(format!("HEXPIREAT h 9999999999 NX {list}"), [1, 0]);
+    check(format!("HEXPIRETIME h {list}"), [9_999_999_999; 2]);
+    check(format!("HPERSIST h {list}"), [1, -1]);
+    for (line, value_count) in [(format!("HMGET h {names}"), LEN + 1), (format!("HGETDEL h {list}"), LEN)] {
+        let expected = (0..LEN + 2)
+            .map(|at| if at < value_count { Reply::bulk(&long_value(at % LEN)) } else { Reply::Null });
+        assert!(client.run(&line).array().into_iter().eq(expected), "{line:.20}");
+    }
+    assert_eq!(client.run("EXISTS h"), Reply::Integer(0));
+    let peak = cluster.nodes[0].peak_memory_bytes();
+    assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MiB", peak >> 20);
 }

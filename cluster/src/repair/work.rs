@@ -338,7 +338,8 @@ fn read_elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput,
     let ElementsPage { record, next } = store.elements_page(
         KeyRef::new(db, &key),
         &request.differing_buckets,
-        request.from, store.spill_space().buffer_bytes().clamp(RECORDS_BYTES_MAX, ELEMENTS_BYTES_MAX),
+        request.from,
+        store.spill_space().buffer_bytes().clamp(RECORDS_BYTES_MAX, ELEMENTS_BYTES_MAX),
     )?;
     Ok(WorkOutput::Elements { entry: Some(KeyRecord::new(db, &key, record)), next })
 }

@@ -1,13 +1,15 @@
 //! The expiry of hash fields (`docs/decisions/field-expiry.md`), and the other commands that take a `FIELDS` list.
 
-use gyre_protocol::Reply;
-use gyre_storage::{ElementId, UnixMillis};
+use std::collections::BTreeSet;
 
-use super::{KIND, values};
+use gyre_protocol::Reply;
+use gyre_storage::{Element, ElementId, FieldAttributes, UnixMillis};
+
+use super::{KIND, SPOOLED_VALUES, hmget, spool_fields, values};
 use crate::args::{is_keyword, number, parse_at_least, parse_double, parse_i64, printable};
 use crate::collection::{CollectionCommand, CollectionHandler, ElementAccess, NameArgs, encode_command};
 use crate::error::{CommandError, CommandResult, text_error};
-use crate::key_view::KeyView;
+use crate::key_view::{KeyView, datacenter_of};
 use crate::operation::expiry::is_satisfied;
 use crate::operation::{ExpireCondition, ExpiryChange};
 use crate::options::{TimeFormat, invalid_expire_time, to_unix_millis};
@@ -129,12 +131,10 @@ fn hexpire<'a>(
     if conditions.iter().any(|other| *other != condition) {
         return Err(CommandError::text("ERR Multiple condition flags specified"));
     }
-    Ok(for_each_field(key, names, |key, name, expiry| {
-        if !is_satisfied(condition, expiry, at) {
-            return Reply::Integer(0);
-        }
-        set_expiry(key, name, Some(at));
-        if at <= key.now() { DELETED } else { Reply::Integer(1) }
+    let (should_set, is_past) = (|old| is_satisfied(condition, old, at), at <= key.now());
+    let fields = set_expiries(key, names, Some(at), should_set)?;
+    Ok(reply_for_each(fields, |old| {
+        if is_past && should_set(old) { DELETED } else { Reply::flag(should_set(old)) }
     }))
 }
 
@@ -149,16 +149,15 @@ fn hexpire_events(log: &mut EventLog<'_>) {
 pub(super) fn httl(key: &mut KeyView, args: &[&[u8]], format: TimeFormat) -> CommandResult {
     let (base_ms, unit_ms) =
         (if format.is_relative { key.now().0 } else { 0 }, if format.is_seconds { 1_000 } else { 1 });
-    Ok(for_each_field(key, only_list(key, args)?, |_, _, expiry| {
+    let fields = only_list(key, args)?.iter().map(|name| key.with_field(name, Element::attributes));
+    Ok(reply_for_each(fields, |expiry| {
         expiry.map_or(NO_EXPIRY, |at| number((at.0 - base_ms).div_ceil(unit_ms)))
     }))
 }
 
 fn hpersist(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
-    Ok(for_each_field(key, only_list(key, args)?, |key, name, expiry| {
-        set_expiry(key, name, None);
-        expiry.map_or(NO_EXPIRY, |_| Reply::Integer(1))
-    }))
+    let fields = set_expiries(key, only_list(key, args)?, None, |_| true)?;
+    Ok(reply_for_each(fields, |old| old.map_or(NO_EXPIRY, |_| Reply::Integer(1))))
 }
 
 fn hgetdel(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
@@ -170,11 +169,21 @@ fn hgetex(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let options = Options::parse(args, HGETEX, key.now())?;
     match options.expiry {
         Some(change) => get_and_expire(key, options.list, change.apply(None)),
-        None => values(key, options.list).map(Reply::Array),
+        None if key.is_wide(KIND, options.list.len()) => {
+            key.require_offload().and_then(|()| hmget(key, options.list))
+        }
+        None => hmget(key, options.list),
     }
 }
 
 fn get_and_expire(key: &mut KeyView, names: &[&[u8]], expiry: Option<UnixMillis>) -> CommandResult {
+    if key.is_wide(KIND, names.len()) {
+        key.require_offload()?;
+        let (mut seen_ids, is_kept) = (BTreeSet::new(), expiry.is_none_or(|at| at > key.now()));
+        let fields = spool_fields(key, names, |id| is_kept || seen_ids.insert(id))?;
+        set_expiries(key, names, expiry, |_| true)?;
+        return key.reply_with(fields, SPOOLED_VALUES);
+    }
     let values = values(key, names)?.into_iter().zip(names);
     Ok(Reply::Array(
         values.map(|(value, name)| if set_expiry(key, name, expiry) { value } else { Reply::Null }).collect(),
@@ -205,17 +214,52 @@ fn expiry_event(log: &EventLog<'_>, syntax: Syntax) -> Option<&'static str> {
     Some(if at <= log.now { "hdel" } else { "hexpire" })
 }
 
-/// Calls `reply` with the name and the expiry of each field that exists.
-fn for_each_field(
+/// Calls `reply` with the expiry of each field that exists.
+fn reply_for_each(
+    fields: impl IntoIterator<Item = Option<FieldAttributes>>,
+    reply: impl Fn(Option<UnixMillis>) -> Reply,
+) -> Reply {
+    Reply::Array(
+        fields.into_iter().map(|field| field.map_or(NO_FIELD, |field| reply(field.expiry))).collect(),
+    )
+}
+
+/// Sets the `expiry` of those fields whose old expiry satisfies `should_set`. Returns what it has found for each name.
+pub(super) fn set_expiries(
     key: &mut KeyView,
     names: &[&[u8]],
-    reply: impl Fn(&mut KeyView, &[u8], Option<UnixMillis>) -> Reply,
-) -> Reply {
-    Reply::Array(Vec::from_iter(names.iter().map(|name| {
-        key.field(name)
-            .map(|field| field.attributes().expiry)
-            .map_or(NO_FIELD, |expiry| reply(key, name, expiry))
-    })))
+    expiry: Option<UnixMillis>,
+    should_set: impl Fn(Option<UnixMillis>) -> bool,
+) -> Result<Vec<Option<FieldAttributes>>, CommandError> {
+    let (is_wide, is_kept) = (key.is_wide(KIND, names.len()), expiry.is_none_or(|at| at > key.now()));
+    if is_wide {
+        key.require_offload()?;
+    }
+    let mut bulk_ids = BTreeSet::new();
+    let found = Vec::from_iter(names.iter().map(|name| {
+        let (id, old, is_counter) = key.with_field(name, |field| {
+            (field.id, field.attributes(), is_kept && may_be_incremented_remotely(key, field))
+        })?;
+        if bulk_ids.contains(&id) {
+            return is_kept.then_some(FieldAttributes { expiry, ..old });
+        }
+        if old.expiry != expiry && should_set(old.expiry) {
+            if is_wide && !is_counter {
+                bulk_ids.insert(id);
+            } else {
+                set_expiry(key, name, expiry);
+            }
+        }
+        Some(old)
+    }));
+    if !bulk_ids.is_empty() {
+        key.set_expiries_in_bulk(bulk_ids, expiry)?;
+    }
+    Ok(found)
+}
+
+fn may_be_incremented_remotely(key: &KeyView, field: &Element) -> bool {
+    datacenter_of(key.actor()).is_some() && parse_double(field.value()).is_ok()
 }
 
 /// Returns whether the field existed.
@@ -223,7 +267,7 @@ fn set_expiry(key: &mut KeyView, name: &[u8], expiry: Option<UnixMillis>) -> boo
     let Some(field) = key.field(name).cloned() else { return false };
     if field.attributes().expiry != expiry {
         let write = |key: &mut KeyView| _ = key.set_field(name, field.value(), |_| expiry);
-        if expiry.is_none_or(|at| at > key.now()) && parse_double(field.value()).is_ok() {
+        if expiry.is_none_or(|at| at > key.now()) && may_be_incremented_remotely(key, &field) {
             // Writing the number again would undo the concurrent increments of other datacenters.
             key.increment(KIND, name, (0, 0.0), write);
         } else {

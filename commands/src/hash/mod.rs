@@ -5,7 +5,7 @@ pub(crate) mod expiry;
 pub(crate) mod subkeys;
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementKind};
+use gyre_storage::{Element, ElementId, ElementKind, ElementScan, UnixMillis, Version};
 
 use crate::args::parse_i64;
 use crate::collection::NameArgs;
@@ -133,7 +133,33 @@ pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// `HMGET key field …`.
 fn hmget(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    values(key, args).map(Reply::Array)
+    if !key.is_wide(KIND, args.len()) {
+        return values(key, args).map(Reply::Array);
+    }
+    if key.defers_long_reply {
+        key.require_offload().map_err(|_| CommandError::LongReply)?;
+    }
+    let fields = spool_fields(key, args, |_| true)?;
+    key.reply_with(fields, SPOOLED_VALUES)
+}
+
+/// The format for the result of [`spool_fields`].
+const SPOOLED_VALUES: RangeFormat =
+    RangeFormat::Array(|field| if field.id == ElementId::UNUSED { Reply::Null } else { value_reply(field) });
+
+/// Like [`values`], in bounded memory. A field counts as missing unless it `is_returned`.
+fn spool_fields(
+    key: &KeyView,
+    names: &[&[u8]],
+    mut is_returned: impl FnMut(ElementId) -> bool,
+) -> Result<ElementScan, CommandError> {
+    check_repetitions(names.iter().filter_map(|name| key.with_field(name, Element::clone)), |field| {
+        field.value().len()
+    })?;
+    let missing = || Element::new(ElementId::UNUSED, Version::ZERO, b"", b"");
+    let fields =
+        names.iter().map(|name| key.with_field(name, Element::clone).filter(|field| is_returned(field.id)));
+    Ok(ElementScan::spool(&key.spill_space(), fields.map(|field| field.unwrap_or_else(missing))))
 }
 
 /// The value of each field in `args`, or nil.
@@ -151,6 +177,11 @@ fn field_value_reply(key: &KeyView, field: &[u8]) -> Reply {
 /// `HDEL key field …`: returns the number of fields removed.
 fn hdel(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
+    if key.is_wide(KIND, args.len()) {
+        return Ok(Reply::count(
+            expiry::set_expiries(key, args, Some(UnixMillis(0)), |_| true)?.iter().flatten().count(),
+        ));
+    }
     Ok(Reply::count(args.iter().filter(|field| key.remove_field(field)).count()))
 }
 

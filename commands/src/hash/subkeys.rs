@@ -4,9 +4,9 @@ use gyre_protocol::{Args, Reply};
 use itertools::Itertools;
 
 use super::expiry::{NO_EXPIRY, NO_FIELD, httl};
-use crate::args::{is_keyword, parse_text};
-use crate::collection::CollectionCommand;
+use crate::collection::{CollectionCommand, ElementAccess, NameArgs};
 use crate::options::TimeFormat;
+use crate::spec::CommandSpec;
 
 /// The fields that a hash command names, and their state before it has run.
 #[derive(Default)]
@@ -24,21 +24,16 @@ impl<'a> NamedFields<'a> {
     pub const TTL_QUERY: CollectionCommand =
         CollectionCommand::internal("hpttl", |key, args| httl(key, args, TimeFormat::MILLIS));
 
-    /// The fields in `args`, which are the name and the arguments of a command that writes a hash.
-    pub fn of(args: Args<'a>) -> NamedFields<'a> {
-        let is_any = |names: &[&str]| names.iter().any(|name| is_keyword(args.arg(0), name));
-        let has_pairs = is_any(&["hset", "hmset", "hsetnx", "hincrby", "hincrbyfloat"]);
-        let (writes_all, mut rest) = (has_pairs || is_any(&["hsetex"]), args.from(2).into_iter());
-        let count = if has_pairs || is_any(&["hdel"]) {
-            usize::MAX
-        } else {
-            rest.find(|arg| is_keyword(arg, "fields")).and_then(|_| parse_text(rest.next()?)).unwrap_or(0)
+    /// The fields in `args`, which are the name and the arguments of `command`, which writes a hash.
+    pub fn of(command: &CommandSpec, args: Args<'a>) -> NamedFields<'a> {
+        let Some(ElementAccess::Named(_, name_args)) =
+            command.collection_command().map(|command| command.elements)
+        else {
+            return NamedFields::default();
         };
-        NamedFields {
-            names: rest.step_by(1 + usize::from(writes_all)).take(count).collect(),
-            ttls: Vec::new(),
-            writes_all,
-        }
+        // Only the commands that take no values depend on whether the fields exist.
+        let writes_all = !matches!(name_args, NameArgs::All | NameArgs::Fields(1));
+        NamedFields { names: name_args.select(&Vec::from_iter(args.from(2))), ttls: Vec::new(), writes_all }
     }
 
     /// The fields that `event` concerns, given the command's `reply`.

@@ -1,5 +1,7 @@
 //! The size limit of commands that return a part of a collection, and continue in the next call.
 
+use gyre_storage::ElementKind;
+
 use super::KeyView;
 
 /// On a paged collection, such a command stops after elements of this total size, because its reply is built in memory.
@@ -21,6 +23,14 @@ impl KeyView {
             .then(|| sizes().take(count).position(is_last))
             .flatten()
             .map_or(count, |index| index + 1)
+    }
+
+    /// Whether a command that names `count` elements of `kind` is *wide*: it must not hold them all in memory.
+    pub(crate) fn is_wide(&self, kind: ElementKind, count: usize) -> bool {
+        let stored = self.elements.original();
+        let mean_bytes = || stored.live_bytes() / stored.len(kind).max(1);
+        self.is_paged()
+            && (count > stored.inline_removals_max() || count.saturating_mul(mean_bytes()) > BATCH_BYTES_MAX)
     }
 
     /// Whether a reply with `bytes` of elements must take no further one.

@@ -1,9 +1,12 @@
 //! Access to the fields of a hash, which have [attributes](FieldAttributes). An expired field is hidden from reads
 //! until the key's primary deletes it.
 
-use gyre_storage::{Element, ElementId, ElementKind, ElementScan, FieldAttributes, UnixMillis};
+use std::collections::BTreeSet;
+
+use gyre_storage::{BulkChange, Element, ElementId, ElementKind, ElementScan, FieldAttributes, UnixMillis};
 
 use super::{KeyView, UNCOMMITTED};
+use crate::error::CommandError;
 use crate::order::{self, ORDERED_LEN_MAX};
 
 const KIND: ElementKind = ElementKind::Hash;
@@ -12,6 +15,45 @@ impl KeyView {
     /// The field `name`, unless it has expired.
     pub(crate) fn field(&self, name: &[u8]) -> Option<&Element> {
         self.get(KIND, name).filter(|field| !field.is_expired(self.now()))
+    }
+
+    /// Applies `read` to the field `name`, unless it has expired. Unlike [`KeyView::field`], keeps nothing in memory.
+    pub(crate) fn with_field<R>(&self, name: &[u8], read: impl FnOnce(&Element) -> R) -> Option<R> {
+        self.with_element(ElementId::from_name(KIND, name), |field| {
+            (!field.is_expired(self.now())).then(|| read(field))
+        })?
+    }
+
+    /// Gives the existing fields with `ids` a new `expiry` in a bulk write. A time in the past deletes them. The view must
+    /// be offloaded, and the command must not access the fields afterward.
+    pub(crate) fn set_expiries_in_bulk(
+        &mut self,
+        ids: BTreeSet<ElementId>,
+        expiry: Option<UnixMillis>,
+    ) -> Result<(), CommandError> {
+        if expiry.is_some_and(|at| at <= self.now()) {
+            return self
+                .remove_scanned(ids.into_iter().map(|id| Element::new(id, UNCOMMITTED, b"", b"")))
+                .map(drop);
+        }
+        let rewrite = |old: &Element| {
+            let attributes = old.attributes();
+            let created_at =
+                attributes.created_at.or(Some(old.version.hlc)).filter(|_| self.len(KIND) <= ORDERED_LEN_MAX);
+            Element::with_attributes(
+                old.id,
+                UNCOMMITTED,
+                old.name(),
+                old.value(),
+                FieldAttributes { created_at, expiry, ..attributes },
+            )
+        };
+        let fields = ElementScan::spool(
+            &self.spill_space(),
+            ids.into_iter().filter_map(|id| self.with_element(id, rewrite)),
+        );
+        self.set_bulk_change(BulkChange::Update, fields);
+        Ok(())
     }
 
     /// Sets a field, which keeps its place in the insertion order. `expiry` maps the old expiry to the new one; a time
@@ -53,7 +95,7 @@ impl KeyView {
 
     /// Removes the field `name`, unless it has expired. Returns whether it has done so.
     pub(crate) fn remove_field(&mut self, name: &[u8]) -> bool {
-        self.field(name).map(|field| field.id).is_some_and(|id| self.remove_by_id(id))
+        self.with_field(name, |field| field.id).is_some_and(|id| self.remove_by_id(id))
     }
 
     /// Sets the element `id` to the encoded `content`, unless that is malformed.

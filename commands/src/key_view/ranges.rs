@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use gyre_storage::{Element, ElementId, ElementKind, ElementScan, Sorter, SpillSpace, with_scan_limit};
+use gyre_storage::{
+    BulkChange, Element, ElementId, ElementKind, ElementScan, Sorter, SpillSpace, with_scan_limit,
+};
 
 use super::{End, KeyView};
 use crate::error::{CommandError, CommandResult};
@@ -80,8 +82,16 @@ impl KeyView {
         let ids = ids.into_iter().chain(rest).inspect(|id| self.elements.count_removal(id.kind));
         let removed = ids.map(|id| Element::new(id, super::UNCOMMITTED, b"", b""));
         let removed = ElementScan::spool(space, Sorter::by_id(space).sort(removed));
-        assert!(self.bulk_removal.is_none(), "a command makes at most one bulk removal");
-        Ok(self.bulk_removal.insert(Box::new(removed)).len())
+        let count = removed.len();
+        self.set_bulk_change(BulkChange::Remove, removed);
+        Ok(count)
+    }
+
+    pub(super) fn set_bulk_change(&mut self, change: BulkChange, elements: ElementScan) {
+        assert!(
+            self.bulk_change.replace(Box::new((change, elements))).is_none(),
+            "a command makes at most one bulk write"
+        );
     }
 
     /// Whether removing `count` elements takes a bulk write, whose reply may not fit in memory either.

@@ -1,4 +1,4 @@
-//! Writes that add or remove too many elements for one row. Only a transaction can make them.
+//! Writes that change too many elements for one row. Only a transaction can make them.
 
 use gyre_storage::{
     BulkChange, Element, ElementId, ElementKind, ElementScan, LIST_MIDDLE, Patch, UnixMillis,
@@ -28,14 +28,14 @@ impl BulkWrite {
         }
     }
 
-    /// Removes `elements`, which must be in ID order.
-    pub(crate) fn remove(elements: ElementScan) -> BulkWrite {
+    /// Updates or removes `elements`, which must be in ID order.
+    pub(crate) fn modify(change: BulkChange, elements: ElementScan) -> BulkWrite {
         let mut patch = Patch::default();
         patch.delete(ElementId::UNUSED);
-        BulkWrite { change: BulkChange::Remove, leading_rows: vec![row_from_patch(patch)], elements }
+        BulkWrite { change, leading_rows: vec![row_from_patch(patch)], elements }
     }
 
-    /// The elements to add or remove, in ID order. New list elements count as pushed by `actor`.
+    /// The elements to write or remove, in ID order. New list elements count as pushed by `actor`.
     pub fn into_elements(self, actor: u64) -> impl Iterator<Item = Element> {
         self.elements.zip(LIST_MIDDLE..).map(move |(mut element, position)| {
             if (self.change, element.id.kind) == (BulkChange::Replace, ElementKind::List) {

@@ -241,7 +241,7 @@ impl Shell for SimShell<'_> {
             network.forge_response(queue, random, self.address, to, *request, clock);
         }
         match (message, *bug) {
-            (Message::Ship { request, .. }, Some(PlantedBug::ShipmentLost)) if random.chance(300) => {
+            (Message::Ship { request, .. }, Some(PlantedBug::ShipmentLost)) if random.chance(100) => {
                 return network.forge_response(queue, random, self.address, to, *request, clock);
             }
             (Message::Ship { request, bytes }, Some(PlantedBug::ShipmentSplit)) => {
