@@ -3,7 +3,7 @@
 use gyre_cluster::level::QuorumMode;
 use gyre_storage::FsyncPolicy;
 
-use super::{RunPlan, SimulationOptions, faults, good_network};
+use super::{RING_CHANGE_FAULTS, RunPlan, SimulationOptions, faults, good_network};
 use crate::fault::FaultKind;
 use crate::network::NetworkConditions;
 use crate::queue::{MS, Micros, SECOND};
@@ -46,9 +46,13 @@ impl RunPlan {
             .hours
             .map_or_else(|| random.within(15 * SECOND..30 * SECOND), |_| plan.duration + 12 * SECOND);
         let one_way_delay = random.within(2 * MS..if workload == Global { 20 * MS } else { 100 * MS });
-        let kinds = FaultKind::GENERAL
-            .into_iter()
-            .filter(|kind| !matches!(kind, FaultKind::ClockStorms | FaultKind::DiskLosses));
+        // Strict serializability is not promised if most clocks are wrong, or if a replica forgets its votes.
+        let is_allowed = |kind: &FaultKind| match kind {
+            FaultKind::ClockStorms => workload == Local,
+            FaultKind::DiskLosses => workload == Local && nodes_per_datacenter >= 3,
+            _ => true,
+        };
+        let kinds = FaultKind::GENERAL.into_iter().filter(is_allowed).chain([FaultKind::CommitCrashes]);
         let plan = RunPlan {
             datacenters: Some(DatacenterPlan {
                 workload,
@@ -75,6 +79,17 @@ impl RunPlan {
             network_conditions: good_network(),
             ..plan
         };
+        if workload != LinkOutage && nodes_per_datacenter > 3 {
+            return RunPlan {
+                initial_owner_count: plan.node_count - 1,
+                has_ring_changes: true,
+                repair_interval: Some(10 * SECOND),
+                duration: 3 * plan.duration,
+                think_time_max: 3 * plan.think_time_max,
+                faults: faults(&mut random, &RING_CHANGE_FAULTS),
+                ..plan
+            };
+        }
         if workload != LinkOutage {
             return plan;
         }
