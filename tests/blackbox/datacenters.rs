@@ -216,3 +216,18 @@ fn late_writes_count_beside_a_field_expiry_and_in_the_lag_of_a_group() {
     let group = run(&mut west, &format!("{read}; XINFO GROUPS log")).array().remove(0);
     assert_eq!(group.field("lag"), Some(&Reply::Integer(0)));
 }
+
+#[test]
+fn a_node_with_a_mistyped_datacenter_does_not_keep_others_from_joining() {
+    let mut cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    cluster.add(&["--datacenter", "dcl"]);
+    eventually_equals("the node waits", &true, || {
+        matches!(client.run("GYRE TOPOLOGY").field("waiting"), Some(Reply::Bulk(_)))
+    });
+    cluster.add(&[]);
+    // A range lists its first and last slot, and then its replicas.
+    eventually_equals("the ring has two nodes", &4, || {
+        client.run("CLUSTER SLOTS").array().remove(0).array().len()
+    });
+}

@@ -157,6 +157,16 @@ fn start_transition(
     };
     let down_joining_nodes: Vec<NodeId> = target.owners.keys().copied().filter(is_joining_and_down).collect();
     target.owners.retain(|id, _| !down_joining_nodes.contains(id));
+    // A new datacenter that lacks nodes, perhaps because its name is mistyped, must not block other changes.
+    while let Err(reason) = check_layout(&plan.layout, &target)
+        && let BlockedReason::DatacenterTooSmall { name, .. } = &reason
+        && !plan.layout.owner_counts().contains_key(&name[..])
+    {
+        target.owners.retain(|_, share| share.datacenter != *name);
+        if target.is_same_ring(&plan.layout) {
+            return Err(reason);
+        }
+    }
     if target.is_same_ring(&plan.layout) {
         return if down_joining_nodes.is_empty() {
             Ok(None)
