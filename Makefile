@@ -49,7 +49,7 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR 
 # Tests that start real server processes use the release binary, as users do.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly nightly-simulation nightly-blackbox nightly-compat nightly-mutants nightly-fuzz check lint lint-pure unit simulate fuzz blackbox faults compat monitoring upgrade redis-suite jobs jobs-long commands bench static package package-check clean
+.PHONY: help deps build run test quick nightly nightly-simulation nightly-blackbox nightly-compat nightly-mutants nightly-fuzz soak check lint lint-pure unit simulate fuzz blackbox faults compat monitoring upgrade redis-suite jobs jobs-long commands bench static package package-check clean
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -69,7 +69,7 @@ quick: deps lint-pure ## check formatting, run the lints and tests that do not n
 	cargo test -q $(PURE)
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
-nightly: test nightly-simulation nightly-blackbox faults nightly-compat nightly-mutants nightly-fuzz monitoring package-check ## run `make test` and all slow checks; each of its parts can run alone
+nightly: test nightly-simulation nightly-blackbox faults nightly-compat nightly-mutants nightly-fuzz soak monitoring package-check ## run `make test` and all slow checks; each of its parts can run alone
 
 nightly-simulation: deps ## run the long simulations and model checks, and the planted bugs that take longest to catch
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test planted_bugs --test transition --test commit -- --ignored
@@ -91,6 +91,10 @@ nightly-mutants: deps ## check that the unit tests catch bugs that are planted i
 nightly-fuzz: deps ## fuzz each parser and decoder for 30 seconds
 	fuzz/run.sh 30
 
+soak: build ## run five nodes for an hour under applications and faults, and plot their resource usage (needs root)
+	scripts/install-deps.sh nft:nftables ip:iproute2
+	python3 compat/soak.py --binary $(GYRE) --plot $(TARGET)/soak.svg
+
 check: deps lint unit ## run the checks that every commit must pass: formatting, lints, unit and property tests, and a benchmark smoke test
 
 # Lints the pure crates and the simulation on their own, which also checks that they build without RocksDB.
@@ -101,6 +105,8 @@ lint-pure:
 lint: lint-pure
 	$(WITH_ROCKSDB) cargo clippy --workspace --all-targets -- -D warnings
 	$(WITH_ROCKSDB) cargo clippy --workspace --test blackbox --test faults -- -D warnings
+	$(WITH_ROCKSDB) RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+	for deny in $$(scripts/newer-references.sh cargo-deny=0.19.0); do $$deny --workspace check licenses bans; done
 
 unit:
 	$(WITH_ROCKSDB) cargo test --workspace

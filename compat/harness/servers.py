@@ -141,19 +141,28 @@ class GyreCluster(Servers):
     def start(self, index):
         """Starts or restarts node `index`. A restarted node keeps its data directory and its ports."""
         seeds = ",".join(f"127.0.0.1:{port}" for port in self.peer_ports)
-        data_dir = os.path.join(self.directory, f"node{index}")
+        data_dir = self.data_dir(index)
         os.makedirs(data_dir, exist_ok=True)
-        command = [self.binary, "server", "--dir", data_dir, "--bind", "127.0.0.1"]
+        command = [*self.launcher(index), self.binary, "server", "--dir", data_dir, "--bind", "127.0.0.1"]
         command += ["--port", str(self.ports[index]), "--peer-port", str(self.peer_ports[index])]
         # The nodes share the machine with the clients and with other processes, so they may be slow. The long
         # stall timeout prevents a slow node from being treated as unresponsive by its peers.
-        command += ["--seeds", seeds, "--stall-timeout-ms", "10000", *self.extra_flags]
+        command += [] if "--stall-timeout-ms" in self.extra_flags else ["--stall-timeout-ms", "10000"]
+        command += ["--seeds", seeds, *self.extra_flags]
         # Use two workers by default, so that communication between workers is tested even on a machine with
         # few cores.
         command += [] if "--workers" in self.extra_flags else ["--workers", "2"]
         if self.datacenters > 1:
             command += ["--datacenter", f"dc{index * self.datacenters // len(self.ports) + 1}"]
         self.processes[index] = Process(command, os.path.join(self.directory, f"node{index}.log"))
+
+    def data_dir(self, index):
+        """The data directory of a node."""
+        return os.path.join(self.directory, f"node{index}")
+
+    def launcher(self, _index):
+        """The words that precede a node's command line."""
+        return []
 
     def add_node(self):
         """Starts one more node, which joins the cluster automatically. Returns its index."""
