@@ -70,7 +70,7 @@ impl Footprint {
 
     /// The footprint for expanding `source_bytes` of stored data into a value of `value_bytes`, as happens
     /// with a compressed payload or with a sparse string (one whose runs of zeros are not stored). The growth
-    /// in size is charged twice, like most produced values (see [`Usage::charged_bytes`]). Normally a
+    /// in size is charged twice, like most produced values (see `Usage::charged_bytes`). Normally a
     /// command's largest value is charged only once, but that discount is not given here, because it would
     /// let a tiny request on a tiny stored value allocate nearly the whole budget.
     ///

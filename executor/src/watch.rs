@@ -62,7 +62,7 @@ impl WatchedKey {
         WatchedKey { existence: Existence::Live, ..WatchedKey::new(0, b"", &Record::ABSENT, UnixMillis(0)) }
     }
 
-    /// A key that was created after `WATCH` can appear [unchanged](WatchedKey::is_unchanged) again: after a flush,
+    /// A key that was created after `WATCH` can appear unchanged again: after a flush,
     /// or after a deletion that looks like the removal of the expired key. If that may have happened, returns the
     /// query that finds the write on the replicas. `flush_version` is that of the key's database.
     pub fn hidden_row_query(&self, flush_version: Version) -> Option<HiddenRowQuery> {

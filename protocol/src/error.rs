@@ -4,7 +4,7 @@ use thiserror::Error;
 
 /// Why a request cannot be parsed. The rest of the input on that connection cannot be parsed either.
 ///
-/// The caller should send [`ProtocolError::to_string`] as an error reply, and then close the connection.
+/// The caller should send `to_string` as an error reply, and then close the connection.
 /// After [`ProtocolError::Http`], it should close the connection without a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ProtocolError {

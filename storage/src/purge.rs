@@ -36,7 +36,7 @@ use crate::version::Hlc;
 const META_NAME_PREFIX: &str = "storage.purge.";
 
 /// A slot's GC watermark, with one timestamp for each of the three phases described in the
-/// [module documentation](self). The timestamps never decrease, and `purgeable <= confirmed <= hidden` always
+/// module documentation. The timestamps never decrease, and `purgeable <= confirmed <= hidden` always
 /// holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcWatermark {

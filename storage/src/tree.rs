@@ -9,11 +9,11 @@
 //! own. A sum detects differences as well as a hash does, unless an attacker chooses inputs whose hashes
 //! cancel out. Clients cannot do that, because the inputs include versions, which only cluster nodes assign.
 //!
-//! Each slot has its own leaves ([`leaves`]) in a column family. Their sum, the root, is also kept in memory.
-//! A *segment* is a sixteenth of a slot. Commits mark the segments that they change as dirty ([`marks`]), and
+//! Each slot has its own leaves (`leaves`) in a column family. Their sum, the root, is also kept in memory.
+//! A *segment* is a sixteenth of a slot. Commits mark the segments that they change as dirty (`marks`), and
 //! a digest request first rehashes the leaves that overlap dirty segments. There is no background hashing:
 //! it would waste work, because frequently written segments would be rehashed and marked dirty again many
-//! times between two anti-entropy sessions. Most sessions use the [change index](crate::change_index) instead.
+//! times between two anti-entropy sessions. Most sessions use the change index instead.
 //!
 //! A slot is *stale* if it must be rehashed entirely, because its dirty marks do not show what is out of
 //! date: part of its tree is corrupt, or the tree includes keys that a `FLUSHDB` or a newer GC watermark has

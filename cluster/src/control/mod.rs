@@ -11,7 +11,7 @@
 //! passes back as an input. [`Control::next_deadline`] says when the next tick is due, and
 //! [`Control::status`] reports the state. The server and the simulation both run this same state machine.
 //!
-//! To add a task, write its core in a new module, add a variant to [`Task`], and add a method to [`Control`]
+//! To add a task, write its core in a new module, add a variant to `Task`, and add a method to [`Control`]
 //! that advances the core and returns its next deadline.
 
 mod api;

@@ -233,7 +233,7 @@ pub trait Shell {
     /// deletes the entry if `value` is `None`. The change is added to the current batch, and the shell
     /// reports the result through [`on_applied`](super::Coordinator::on_applied), just as for
     /// [`apply`](Shell::apply). As with a row, a value of
-    /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a separate batch.
+    /// [`large_record_bytes`](super::CoordinatorConfig::large_record_bytes) or more may be stored in a separate batch.
     fn set_log_entry(&mut self, completion: CompletionTag, key: &[u8], value: Option<&[u8]>);
 
     /// Commits the rows of a [staged chunk](gyre_storage::Store::push_staged_chunk) of `key`, and reports one result

@@ -12,20 +12,20 @@
 //!
 //! | kind | message | fields |
 //! |---|---|---|
-//! | 1 | Apply | request, flags, key, version, [expiry], [count, hint targets], (actor, base, sum) ∣ (actor, base, siblings) ∣ value |
+//! | 1 | Apply | request, flags, key, version, \[expiry\], [count, hint targets], (actor, base, sum) ∣ (actor, base, siblings) ∣ value |
 //! | 2 | Applied | request |
 //! | 3, 4 | Read, Digest | request, level, key |
 //! | 5 | Found | request, record |
 //! | 6 | DigestReply | request, digest |
 //! | 7 | MergeRows | request, key, record |
 //! | 8 | Rmw | request, deadline, request time, former primary or 0, whether it may fail over, read level, write level and mode, key, RMW |
-//! | 9 | RmwResult | request, [receipt], reply ∣ error |
+//! | 9 | RmwResult | request, \[receipt\], reply ∣ error |
 //! | 10 | Failed | request, reason, number of replicas needed, number that are alive, have acknowledged or have free space (depending on the reason) |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
 //! | 12 | Scanned | request, start of the next page, { key, digest, expiry, kind } |
 //! | 13 | Count | request, a bit for each slot |
 //! | 14 | Counted | request, { keys, expiring, ttl_ms } for each database |
-//! | 15, 16 | ClockRead, ClockReply | request, [clock] |
+//! | 15, 16 | ClockRead, ClockReply | request, \[clock\] |
 //! | 17, 18 | Flush, Flushed | request, [first database, last database, flush version] |
 //! | 19, 20 | Topology, Bootstrap | payload |
 //! | 21 | Ping | nonce |
@@ -36,7 +36,7 @@
 //! | 27 | InProgress | request |
 //! | 28 | RoutingEpoch | epoch |
 //! | 29 | Superseded | request, whether the newer write may be a read-modify-write |
-//! | 30 | Cas | request, request time, expected digest, mode, [ballot], whether the quorum is strict, then all fields of Apply except `request` |
+//! | 30 | Cas | request, request time, expected digest, mode, \[ballot\], whether the quorum is strict, then all fields of Apply except `request` |
 //! | 31 | Conflict | request |
 //! | 32 | CasPrepared | request, the replica's ID for the prepared row |
 //! | 33 | CasDecision | request, the ID from CasPrepared, whether to commit |
@@ -50,7 +50,7 @@
 //! | 42 | KeyUsage | { key hash, reads } |
 //! | 43, 44 | Prepare, Prepared | request, [the intent] |
 //! | 45 | Cancel | request, transaction |
-//! | 46 | Paxos | request, transaction, Paxos request, [members] |
+//! | 46 | Paxos | request, transaction, Paxos request, \[members\] |
 //! | 47 | Voted | request, Paxos reply |
 //! | 48 | Forget | transaction |
 //! | 49 | CancelCas | request, ballot, key |
@@ -59,7 +59,7 @@
 //! | 52 | RunTransaction | request, commands |
 //! | 53 | Digest with [`DigestScope::WithDeletions`] | as for kind 4 |
 //! | 54 | Busy | list of worker indexes |
-//! | 55 | Stage | request, transaction, index, [chunk] |
+//! | 55 | Stage | request, transaction, index, \[chunk\] |
 //! | 56 | Ship | request, batch |
 //!
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, if a read needs only some

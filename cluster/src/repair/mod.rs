@@ -10,7 +10,7 @@
 //! and send only the buckets that differ.
 //!
 //! Sessions are *incremental*: where both nodes still know which rows they have written since the slots were last
-//! compared, the digests cover only those rows ([`scope`]). The Merkle trees of all rows serve the first comparison,
+//! compared, the digests cover only those rows (`scope`). The Merkle trees of all rows serve the first comparison,
 //! the comparison after a long outage, and the [full](RepairMode::Full) passes.
 //!
 //! Unlike in Dynamo, the digest of a range is the sum of the hashes of its keys, not a hash of the digests of
@@ -22,12 +22,12 @@
 //! A hash of both node IDs selects one node of each pair as the *initiator*. Only the initiator starts
 //! sessions, so a pair runs one session at a time. A session consists of *steps*: single operations on the
 //! store of either node ([`RepairWork`]), such as computing digests or merging records. The other node
-//! [serves](serve) each step that the initiator requests, and keeps no state between steps. The initiator
+//! serves each step that the initiator requests, and keeps no state between steps. The initiator
 //! needs little memory: it traverses the tree depth first, so it holds only the records of one step, and the
 //! ranges that it has yet to compare at each level of the current path. One token bucket per node limits the
 //! rate of all steps: those of the sessions that the node initiates, and those that it serves for its peers.
 //!
-//! A [session](session) processes the slots in groups, each with a limited number of keys.
+//! A session processes the slots in groups, each with a limited number of keys.
 //! When a group is complete, its slots are *verified* as of the time at which the group started: both
 //! nodes hold every row that either held at that time. That time is their *verified time*
 //! ([`VerifiedTimes`]). Verified times remain valid if a later group fails, and are persisted across
@@ -35,7 +35,7 @@
 //!
 //! A slot can also be marked for repair on a node that is not one of its replicas, because the node acted as
 //! a fallback for one of those replicas. The rows that the node holds in that slot are *orphaned*, and the
-//! node [hands them off](orphan_handoff) to the replicas.
+//! node hands them off to the replicas.
 //!
 //! [`Repair`] is a pure state machine. The shell calls [`tick`](Repair::tick) periodically (see
 //! [`next_tick_delay`](Repair::next_tick_delay)), passes in messages and the results of effects, and performs

@@ -44,7 +44,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A member's lifecycle state ([`Topology::state`](super::Topology::state)).
+/// A member's lifecycle state ([`Topology::member_state`](super::Topology::member_state)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum MemberState {

@@ -107,7 +107,7 @@ impl Default for Rings {
     }
 }
 
-/// The layout of the ring and the state of any transition, as decided for one epoch. See the [module documentation](self).
+/// The layout of the ring and the state of any transition, as decided for one epoch. See the module documentation.
 /// Plans are ordered by epoch. Paxos decides only one plan for each epoch, so plans with the same epoch are
 /// equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

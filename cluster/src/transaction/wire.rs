@@ -54,7 +54,7 @@ impl Intent {
             put_length_prefixed(&mut out, part.key().key);
             out.extend_from_slice(&part.read_digest.to_le_bytes());
             put_option(&mut out, part.is_shipped.then_some(&part.dependencies), |out, dependencies| {
-                dependencies.put(out)
+                dependencies.put(out);
             });
             put_length_prefixed(&mut out, part.rows.encoded());
             put_option(&mut out, part.bulk.as_ref(), |out, bulk| {

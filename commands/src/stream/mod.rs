@@ -1,8 +1,8 @@
 //! Stream commands.
 //!
-//! Each stream entry is stored as one element of the key, with the entry's ID as its element ID. [`state`]
+//! Each stream entry is stored as one element of the key, with the entry's ID as its element ID. `state`
 //! describes how the stream's metadata is stored. The last ID, the highest deleted ID and the number of
-//! entries added are together called the stream's *header* ([`StreamHeader`]).
+//! entries added are together called the stream's *header* (`StreamHeader`).
 //!
 //! A handler's `args` normally omit the key's name. For `XGROUP`, `XINFO`, `XREADGROUP`, `XPENDING`, `XCLAIM`
 //! and `XAUTOCLAIM`, however, `args` begins with the key's name, because some of their error messages include

@@ -6,7 +6,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum ElementKind {
-    /// Collection-wide metadata: the expiry at ID 0, and [trim watermarks](super::watermarks) at other IDs.
+    /// Collection-wide metadata: the expiry at ID 0, and trim watermarks at other IDs.
     Metadata = 0,
     Hash = 1,
     Set = 2,

@@ -21,7 +21,7 @@ const TYPICAL_BYTES: usize = 256;
 const TYPICAL_ENTRY_COUNT: usize = 8;
 
 /// A list of entries, each of which writes or deletes one element. An entry has the version of the row that
-/// carries the patch, unless it follows a [`VERSION_DIRECTIVE`]. Each entry is encoded as follows:
+/// carries the patch, unless it follows a `VERSION_DIRECTIVE`. Each entry is encoded as follows:
 ///
 /// ```text
 /// kind u8 | ID u128 BE | varint: (length of content + 1), or 0 for a deletion | content
@@ -29,7 +29,7 @@ const TYPICAL_ENTRY_COUNT: usize = 8;
 ///
 /// An element's content is the length of the name (varint), the name, and the value. The content of the entry
 /// that sets the collection's expiry is a Unix time in milliseconds. The content of a trim watermark is its
-/// position (u64 BE; for streams, see [`StreamTrim::content`]). The content of a [`VERSION_DIRECTIVE`] is the
+/// position (u64 BE; for streams, see `StreamTrim::content`). The content of a `VERSION_DIRECTIVE` is the
 /// version of all following entries (hlc u64 BE, node u64 BE). `BE` means big-endian.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Patch(Vec<u8>);

@@ -194,7 +194,7 @@ impl Store {
     /// along with their expiry index entries. Newer rows stay.
     ///
     /// Does nothing while the key still has a hint, or in the rare case that concurrent commits block all
-    /// [`HANDOFF_ATTEMPTS_MAX`] attempts. Returns whether rows were removed. May block on disk I/O.
+    /// `HANDOFF_ATTEMPTS_MAX` attempts. Returns whether rows were removed. May block on disk I/O.
     pub fn delete_fallback_rows(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
         let is_deleted = self.remove_non_replica_rows(key, |batch| {
             delete_rows(self.engine.as_ref(), key, batch, |row| record.covers(row)).map(|_| ())

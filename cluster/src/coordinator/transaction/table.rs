@@ -34,7 +34,7 @@ use crate::transaction::{TransactionId, TransactionMembers, TransactionPart};
 /// The number of buckets in `TransactionTable::blocked_key_counts`.
 const BUCKET_COUNT: usize = 4_096;
 
-/// The unfinished transactions of a node, as described in the [module documentation](self). Each node has one
+/// The unfinished transactions of a node, as described in the module documentation. Each node has one
 /// table, created by [`TransactionTable::load`].
 #[derive(Debug)]
 pub struct TransactionTable {
