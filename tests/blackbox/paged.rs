@@ -302,3 +302,24 @@ fn commands_that_name_more_fields_than_fit_in_memory_use_bounded_memory() {
     let peak = cluster.nodes[0].peak_memory_bytes();
     assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MiB", peak >> 20);
 }
+
+#[test]
+fn a_bulk_write_fails_promptly_while_one_replica_is_down_and_another_has_lost_its_disk() {
+    let mut cluster = Cluster::start_with(4, &["--row-cache-size", "1mb"]);
+    let mut client = cluster.client(0);
+    client.run("CONSISTENCY ALL");
+    fill(&mut client, "SADD set", 0..3_000, value);
+    let replicas = client.run("GYRE REPLICAS set").field("replicas").unwrap().clone().array();
+    let [intact, wiped, down] = [0, 1, 2].map(|rank| {
+        let address = replicas[rank].field("address").unwrap().clone().text();
+        cluster.nodes.iter().position(|node| node.address().to_string() == address).unwrap()
+    });
+    [wiped, down].into_iter().for_each(|node| cluster.nodes[node].kill());
+    cluster.nodes[wiped].lose_disk();
+    cluster.nodes[wiped].restart();
+    eventually_equals("the node has returned", &1, || cluster.nodes[intact].down_count());
+    let mut client = cluster.client(intact);
+    eventually_equals("the commit is abandoned", &true, || {
+        client.run("SUNIONSTORE set set").error().contains("could not be prepared")
+    });
+}

@@ -321,6 +321,12 @@ impl CommitOp {
         if self.key_progress.iter().any(|progress| progress.prepare_quorum.status() == QuorumStatus::Lost)
             || self.learned_decision.get().is_some()
         {
+            // A bulk write is too expensive to repeat until enough replicas can read their stores again.
+            let is_conflict =
+                self.has_yielded || self.has_failed_validation || self.learned_decision.get().is_some();
+            if self.has_bulk_writes() && self.retry.has_conflicted && !is_conflict {
+                return Action::fail(Failure::TransactionAborted);
+            }
             return self.retry_with_fresh_reads(cx);
         }
         if self.key_progress.iter().any(|progress| progress.prepare_quorum.status() == QuorumStatus::Pending)

@@ -19,7 +19,7 @@ const FAILURES_WITH_PRIORITY_MAX: u32 = 8;
 #[derive(Debug, Default)]
 pub(super) struct RetryState {
     pub(super) priority: Priority,
-    has_conflicted: bool,
+    pub(super) has_conflicted: bool,
 }
 
 impl Coordinator {
