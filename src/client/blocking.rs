@@ -125,12 +125,20 @@ pub async fn wait(
         if is_woken || poll(cx, target).await { try_once(cx, request, attempt).await } else { Ok(None) }
     };
     let is_ending = || cx.node().is_stopping.load(Ordering::Relaxed) || connection.has_disconnected();
+    // If the wait is ending, close the connection, since the replies to later requests would not arrive either. Send
+    // no reply, as in Redis: a null would claim that the timeout has passed.
+    let give_up = || {
+        is_ending().then(|| {
+            connection.session.borrow_mut().start_closing();
+            Reply::Multiple(Vec::new())
+        })
+    };
     while let Some(interval) = target.poll_interval.filter(|_| !is_ending()) {
         if suspend(cx, &connection, unblocked.as_mut(), deadline, tokio::time::sleep(interval))
             .await?
             .is_none()
         {
-            return Ok(None);
+            return Ok(give_up());
         }
         let result = if is_ending() { Ok(None) } else { attempt(true).await };
         if ends_wait(cx, request, target, &result).await {
@@ -143,7 +151,7 @@ pub async fn wait(
     while active.is_none() && !is_ending() {
         let wait = tokio::time::timeout(QUEUED_CHECK_INTERVAL, activation.as_mut());
         let Some(result) = suspend(cx, &connection, unblocked.as_mut(), deadline, wait).await? else {
-            return Ok(None);
+            return Ok(give_up());
         };
         active = result.ok();
         authorize()?;
@@ -185,7 +193,7 @@ pub async fn wait(
         // Holding these guards keeps the client's position in every wait queue during the retry. The retry
         // may pop from any of the keys, and a client that began to wait later must not be served before this
         // one.
-        let Some(((is_woken, _guard), _, _other_waits)) = woken else { return Ok(None) };
+        let Some(((is_woken, _guard), _, _other_waits)) = woken else { return Ok(give_up()) };
         if is_ending() {
             break;
         }
@@ -194,11 +202,8 @@ pub async fn wait(
             return result;
         }
     }
-    // The client has disconnected, or the node is stopping. Do not retry, because a popped element would be
-    // lost: the client would not receive the reply. Close the connection, since the replies to later requests
-    // would not arrive either. Send no reply, as in Redis: a null would claim that the timeout has passed.
-    connection.session.borrow_mut().start_closing();
-    Ok(Some(Reply::Multiple(Vec::new())))
+    // Do not retry, because a popped element would be lost: the client would not receive the reply.
+    Ok(give_up())
 }
 
 /// The queue in which a client waits for `target`, or `None` if the command is not `XREADGROUP`.

@@ -253,7 +253,10 @@ fn the_node_closes_the_connection_at_once_if_a_blocked_client_hangs_up() {
         client.send_raw(&[line, "SET timed-out 1"].map(encode_line).concat()).unwrap();
         std::thread::sleep(Duration::from_millis(20));
         client.finish_sending();
-        client.read_until_close().unwrap();
+        assert!(
+            client.read_until_close().unwrap().is_empty() || line.starts_with("WAIT"),
+            "{line} has replied"
+        );
         assert_eq!(observer.run("EXISTS timed-out"), Reply::Integer(0), "{line}");
     }
 }
