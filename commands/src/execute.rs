@@ -14,7 +14,7 @@ use crate::combine::combine;
 use crate::error::{CommandError, CommandResult};
 use crate::gather::sum;
 use crate::keyspace::Keyspace;
-use crate::operation::{Rmw, SetCondition, put_command};
+use crate::operation::{ExpireCondition, ExpiryChange, Rmw, SetCondition, put_command};
 use crate::spec::{CommandSpec, Flags, Handler, KeyEnv, KeyOp, StringUpdate};
 use crate::value::value_reply;
 
@@ -81,6 +81,14 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
                 let rmw = match &update {
                     StringUpdate::Nothing => return Ok(reply),
                     StringUpdate::Delete => Rmw::Delete,
+                    &StringUpdate::Add(delta, expiry) => {
+                        cx.rmw(db, key, &Rmw::Add { delta }).await?;
+                        match expiry {
+                            ExpiryChange::Keep => return Ok(reply),
+                            ExpiryChange::Clear => Rmw::Persist,
+                            ExpiryChange::At(at) => Rmw::Expire { at, condition: ExpireCondition::default() },
+                        }
+                    }
                     StringUpdate::Set(value, encoding, expiry) => Rmw::Set {
                         value,
                         encoding: *encoding,

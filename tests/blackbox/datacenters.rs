@@ -63,7 +63,9 @@ fn local_commands_do_not_wait_for_a_frozen_datacenter_which_then_receives_their_
     assert_eq!(blocked.receive().unwrap().array()[1], Reply::bulk("job"));
     assert_eq!(subscriber.receive().unwrap().array()[2], Reply::bulk("hello"));
     assert!(format!("{:?}", cache.receive()).contains(&format!("{:?}", Reply::bulk("invalidate"))));
-    for (line, value) in [("GET b", "2"), (&format!("EVALSHA {sha} 0"), "x"), ("FCALL f 0", "y")] {
+    for (line, value) in
+        [("GET b", "2"), ("GET c", "2"), (&format!("EVALSHA {sha} 0"), "x"), ("FCALL f 0", "y")]
+    {
         expect(&mut west, line, value);
     }
     eventually_equals("the flush arrives", &Reply::Integer(0), || run(&mut west, "SELECT 1; EXISTS flushed"));
@@ -115,7 +117,7 @@ fn concurrent_increments_add_up_after_an_expiry_in_a_paged_set_and_in_a_copy() {
     for client in &mut clients {
         run(
             client,
-            "CONSISTENCY LOCAL_QUORUM; INCR a; EXPIRE a 999; HINCRBY h f 1; ZINCRBY z 3 top; MULTI; INCR b; EXPIRE b 999; EXEC",
+            "CONSISTENCY LOCAL_QUORUM; INCREX c EX 999; INCR a; EXPIRE a 999; HINCRBY h f 1; ZINCRBY z 3 top; MULTI; INCR b; EXPIRE b 999; EXEC",
         );
     }
     for _ in 0..2 {

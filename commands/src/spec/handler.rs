@@ -97,6 +97,8 @@ pub enum StringUpdate<'a> {
     Nothing,
     Delete,
     Set(Cow<'a, [u8]>, Option<StringEncoding>, ExpiryChange),
+    /// An increment, as by `INCRBY`.
+    Add(i64, ExpiryChange),
 }
 
 impl<'a> KeyOp<'a> {

@@ -1,5 +1,6 @@
 //! `INCREX`: an increment with bounds and an expiry, for rate limiters. It runs as a transaction, because a bound
-//! cannot be enforced by merging counter cells.
+//! cannot be enforced by merging counter cells. An integer is still written as an increment, so that the increments of
+//! several datacenters add up.
 
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{Record, StringEncoding, UnixMillis};
@@ -177,10 +178,13 @@ impl<'a> Options<'a> {
         } else {
             "ERR applied increment would overflow"
         }))?;
-        Ok((
-            StringUpdate::Set(new.text().into(), self.float.map(|_| StringEncoding::Embstr), expiry),
-            Reply::Array(vec![new.reply(), added.reply()]),
-        ))
+        let update = match added.reply() {
+            Reply::Integer(delta) if expiry.apply(None).is_none_or(|at| at > now) => {
+                StringUpdate::Add(delta, expiry)
+            }
+            _ => StringUpdate::Set(new.text().into(), self.float.map(|_| StringEncoding::Embstr), expiry),
+        };
+        Ok((update, Reply::Array(vec![new.reply(), added.reply()])))
     }
 }
 
