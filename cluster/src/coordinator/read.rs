@@ -125,6 +125,8 @@ enum ReadPhase {
     GatherReplies,
     /// The replicas disagree: waiting for a quorum of full records.
     FetchRecords,
+    /// Waiting for log shipping to deliver the newest rows.
+    AwaitShipping { merged: Record, until: MonoMicros },
     /// Waiting until a quorum holds the merged record.
     Repair { merged: Record },
 }
@@ -316,7 +318,7 @@ impl ReadRound {
             (ReadPhase::Repair { .. }, ResponseBody::Failed(_) | ResponseBody::PeerLost) => {
                 self.quorum.fail(index);
             }
-            (ReadPhase::Repair { .. }, _) => {}
+            (ReadPhase::AwaitShipping { .. } | ReadPhase::Repair { .. }, _) => {}
             (_, ResponseBody::Found(record)) if current_reply.is_pending() => {
                 self.save_reply(cx, index, ReplicaReply::Record(record));
             }
@@ -418,7 +420,7 @@ impl ReadRound {
                 return Some(Err(Failure::LargeCollection));
             }
             let Some(merged) = self.merge(cx) else { return self.advance(cx) };
-            self.begin_repair(cx, merged);
+            self.schedule_repair(cx, merged);
         }
         self.advance_repair(cx)
     }
@@ -515,6 +517,9 @@ impl ReadRound {
     pub(crate) fn hedge(&mut self, cx: &mut Context<'_>) {
         // This method is also called by the timer that ends a pause between digest retries.
         self.digest_retries.has_timer_fired = true;
+        if matches!(self.phase, ReadPhase::AwaitShipping { .. }) {
+            return self.poll_shipping(cx);
+        }
         let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });
         if !is_repairing && self.contact_another(cx, self.quorum.needed() > 1) {
             cx.env.statistics.speculative_retries += 1;

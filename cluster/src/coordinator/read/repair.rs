@@ -1,5 +1,7 @@
 //! Blocking read repair: stores the merged record on a quorum before the read returns it.
 
+use std::time::Duration;
+
 use gyre_storage::{KeyRef, Record, RecordBuilder};
 
 use super::{ReadPhase, ReadRound, ReplicaReply};
@@ -11,9 +13,35 @@ use crate::node::NodeId;
 use crate::outcome::Failure;
 use crate::ring::bit;
 
+/// The time that a healthy cluster takes to apply a shipped write, in addition to the one-way delay.
+const SHIPPING_TIME: Duration = Duration::from_millis(100);
+/// Older rows are assumed to have been shipped.
+const SHIPPED_AGE_MS: u64 = 1_000;
+
 impl ReadRound {
-    /// Starts the read repair: sends each replica the rows of `merged` that the replica lacks.
-    pub(super) fn begin_repair(&mut self, cx: &mut Context<'_>, merged: Record) {
+    /// Starts the read repair. Across datacenters, it first waits if it could overtake a shipped transaction, of which
+    /// it would deliver only one key.
+    pub(super) fn schedule_repair(&mut self, cx: &mut Context<'_>, merged: Record) {
+        if self.replicas.is_global() && merged.newest_version().hlc.millis() + SHIPPED_AGE_MS > cx.now.wall.0
+        {
+            self.phase = ReadPhase::AwaitShipping { merged, until: cx.now.mono + SHIPPING_TIME };
+            cx.poll_soon();
+        } else {
+            self.begin_repair(cx, merged);
+        }
+    }
+
+    pub(super) fn poll_shipping(&mut self, cx: &mut Context<'_>) {
+        match &self.phase {
+            ReadPhase::AwaitShipping { merged, until } if *until <= cx.now.mono => {
+                self.begin_repair(cx, merged.clone())
+            }
+            _ => cx.poll_soon(),
+        }
+    }
+
+    /// Sends each replica the rows of `merged` that the replica lacks.
+    fn begin_repair(&mut self, cx: &mut Context<'_>, merged: Record) {
         if merged.bytes() > cx.env.config.large_record_bytes {
             self.exclude_fallbacks_from_repair();
         }

@@ -26,6 +26,8 @@ pub(crate) struct DatacenterPlan {
     pub(crate) workload: DatacenterWorkload,
     pub(crate) nodes_per_datacenter: usize,
     pub(crate) one_way_delay: Micros,
+    /// Whether some reads of single keys use the level ALL, until the link fails.
+    pub(crate) has_global_reads: bool,
     /// If set, the shipping queues are so small that they overflow.
     pub(crate) queue_bytes: Option<usize>,
 }
@@ -58,6 +60,7 @@ impl RunPlan {
                 workload,
                 nodes_per_datacenter,
                 one_way_delay,
+                has_global_reads: seed % 16 == 8,
                 queue_bytes: (seed % 8 >= 4).then_some(4_000),
             }),
             transactions: Some(TransactionSettings {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use gyre_cluster::level::Consistency;
 use gyre_executor::{Request, Transaction};
 use gyre_protocol::Reply;
 
@@ -57,6 +58,7 @@ enum Effect {
     /// Reads a counter, which must have at least this value.
     Sees(i64),
     Audits,
+    ReadsGlobally,
     Other,
 }
 
@@ -81,9 +83,13 @@ impl World {
             return;
         }
         self.transactions.last_id += 1;
-        let (id, levels) = (self.transactions.last_id, self.levels());
+        let (id, mut levels) = (self.transactions.last_id, self.levels());
         let (lines, effect) = self.pick_commands(address.node, id);
-        let is_transaction = lines.len() > 1 || self.env.random.chance(200);
+        let is_global = matches!(effect, Effect::ReadsGlobally);
+        if is_global {
+            levels.read = Consistency::All;
+        }
+        let is_transaction = lines.len() > 1 || !is_global && self.env.random.chance(200);
         let worker = self.task_worker(address);
         let (host, executor) = (worker.host.clone(), Rc::clone(&worker.executor));
         worker.tasks.spawn(async move {
@@ -152,6 +158,12 @@ impl World {
                     Effect::Sees(due_count.try_into().expect("the count is small")),
                 )
             }
+            16 | 17
+                if wan.has_global_reads
+                    && self.plan.partition_in_half.is_some_and(|(start, _)| now + 2 * SECOND < start) =>
+            {
+                (vec![format!("GET shared:{account}")], Effect::ReadsGlobally)
+            }
             _ => (audit(read), Effect::Audits),
         }
     }
@@ -189,7 +201,10 @@ impl World {
     /// Checks the final state of all replicas.
     pub(crate) fn check_datacenters(&self) -> Verdict {
         let (expected, request_count) = (&self.transactions.merged, self.env.network.wan_request_count);
-        ensure!(request_count == 0, "{request_count} requests at a local level have crossed the WAN");
+        ensure!(
+            request_count == 0 || self.plan.datacenters.is_some_and(|plan| plan.has_global_reads),
+            "{request_count} requests at a local level have crossed the WAN"
+        );
         let number = |line: &str| {
             self.converged_reply(line)
                 .map(|reply| if let Reply::Double(score) = reply { score as i64 } else { integer_in(&reply) })
