@@ -323,3 +323,20 @@ fn a_bulk_write_fails_promptly_while_one_replica_is_down_and_another_has_lost_it
         client.run("SUNIONSTORE set set").error().contains("could not be prepared")
     });
 }
+
+#[test]
+fn hash_events_after_a_bulk_write_are_those_of_redis() {
+    let cluster = Cluster::start_with(1, &["--row-cache-size", "1mb", "--notify-keyspace-events", "Kh"]);
+    let (mut client, mut subscriber) = (cluster.client(0), cluster.client(0));
+    fill(&mut client, "HSET h", 0..40, |number| format!("{number} {}", value(number).repeat(30)));
+    client.pipeline(&["HDEL h 2", "HLEN h"].map(String::from));
+    subscriber.run("SUBSCRIBE __keyspace@0__:h");
+    let wide = format!("HEXPIREAT h 9999999999 FIELDS 300{}", " 1".repeat(300));
+    client.pipeline(
+        &["MULTI", &wide, "HDEL h 2", "HGETEX h EXAT 9999999999 FIELDS 1 1", "HSET h a b", "EXEC"]
+            .map(String::from),
+    );
+    for event in ["hexpire", "hexpire", "hset"] {
+        assert_eq!(subscriber.receive().unwrap().array().pop().unwrap().text(), event);
+    }
+}

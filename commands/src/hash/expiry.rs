@@ -55,7 +55,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Read fields and delete them in one atomic step"),
     command("hgetex", -5, hgetex)
         .flags("write fast").key_specs(&[key("RW access update")]).expiry(ExpiryArgument::AroundList(1))
-        .events('h', |log| log.updated(expiry_event(log, HGETEX).unwrap_or("hpersist"))).since("8.0.0")
+        .events('h', hgetex_events).since("8.0.0")
         .arguments("key [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|PERSIST>] FIELDS fields:(numfields:integer field...)")
         .summary("Read fields, and in the same step change or cancel their expiry"),
     command("hsetex", -6, hsetex)
@@ -173,6 +173,16 @@ fn hgetex(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
             key.require_offload().and_then(|()| hmget(key, options.list))
         }
         None => hmget(key, options.list),
+    }
+}
+
+fn hgetex_events(log: &mut EventLog<'_>) {
+    let has_field =
+        matches!(log.reply, Reply::Array(values) if values.iter().any(|value| *value != Reply::Null));
+    match expiry_event(log, HGETEX) {
+        // As in Redis, setting the same time again is an event too.
+        Some(event) if has_field => log.touched(event),
+        event => log.updated(event.unwrap_or("hpersist")),
     }
 }
 

@@ -82,7 +82,10 @@ pub struct KeyTransition<'a> {
 
 impl KeyTransition<'_> {
     fn is_changed(&self, now: UnixMillis) -> bool {
-        self.before.digest() != self.after.digest() && (self.before.is_live(now) || self.after.is_live(now))
+        // The digest of a summary after a bulk write differs from that of the same rows once they are loaded.
+        self.before.digest() != self.after.digest()
+            && self.before.newest_version() != self.after.newest_version()
+            && (self.before.is_live(now) || self.after.is_live(now))
     }
 
     /// Whether `count` is higher after the command than before.
