@@ -119,6 +119,9 @@ def export_rdb(binary, redis, node, port):
 def dump_and_restore(_binary, redis, node, _port):
     """DUMP and RESTORE in both directions"""
     client = redis.client
+    client.call("RPUSH", "compressible", *[b"z" * 2**20] * 30)
+    node.call("RESTORE", "compressible", 0, client.call("DUMP", "compressible"))
+    assert client.call("DEL", "compressible") == node.call("DEL", "compressible") == 1
     for database in (0, 5):
         for source, target in ((client, node), (node, client)):
             source.call("SELECT", database)

@@ -33,7 +33,7 @@ pub(crate) struct Source<R> {
     pub(crate) copy: Option<Vec<u8>>,
     value_bytes_max: u64,
     /// The part of `value_bytes_max` that remains for the current value.
-    remaining_bytes: u64,
+    pub(crate) remaining_bytes: u64,
 }
 
 impl<R: Read> Source<R> {

@@ -122,9 +122,13 @@ fn read_items<R: Read, I: IntoIterator>(
     read_item: impl Fn(&mut Source<R>) -> Result<I, Error>,
 ) -> Result<Value, Error> {
     const PART_ELEMENTS: usize = 64;
-    let mut elements = Vec::new();
+    const PART_BYTES: u64 = 256 << 10;
+    let (mut elements, mut part_start) = (Vec::new(), source.remaining_bytes);
     for _ in 0..source.length()? {
-        if let Some(sink) = sink.as_mut().filter(|_| elements.len() >= PART_ELEMENTS) {
+        let is_full = elements.len() >= PART_ELEMENTS
+            || !elements.is_empty() && part_start - source.remaining_bytes >= PART_BYTES;
+        if let Some(sink) = sink.as_mut().filter(|_| is_full) {
+            part_start = source.remaining_bytes;
             sink(to_value(std::mem::take(&mut elements)));
         }
         elements.extend(read_item(source)?);

@@ -52,8 +52,8 @@ const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 /// The type byte with which a `DUMP` payload begins if it holds a string.
 const STRING_TYPE: u8 = 0;
 /// The memory that a decoded collection may occupy is limited to the size of its payload multiplied by this
-/// factor, plus [`EXPANDED_BYTES_BASE`].
-const EXPANSION_FACTOR_MAX: usize = 32;
+/// factor, plus [`EXPANDED_BYTES_BASE`]. LZF compresses by up to 88 times, and the contents of a listpack count twice.
+const EXPANSION_FACTOR_MAX: usize = 180;
 const EXPANDED_BYTES_BASE: usize = 32 << 20;
 
 /// A larger payload of a collection is decoded on a disk thread.

@@ -47,10 +47,11 @@ impl Write {
         let expiry_ms = spec
             .expiry_argument(args.args())
             .map(|(index, unit_ms)| parse_text::<u64>(args.get(index)).unwrap_or(0).saturating_mul(unit_ms));
-        // Scripts and `SORT` may read keys that they do not name.
+        // Scripts and `SORT` may read keys that they do not name. A large payload may have to be written in parts.
         let is_replayable = spec.is_data_command()
             && !spec.runs_script()
             && spec.name != "sort"
+            && !(spec.name.starts_with("restore") && args.get(3).len() >= gyre_rdb::LARGE_PAYLOAD_BYTES_MIN)
             && !spec.flags.contains(Flags::BLOCKING)
             && expiry_ms.is_none_or(|at_ms| at_ms >= ABSOLUTE_EXPIRY_MS_MIN);
         Write { db, args, read_keys, written_keys, expiry_ms, is_replayable }
