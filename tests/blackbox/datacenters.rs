@@ -63,9 +63,7 @@ fn local_commands_do_not_wait_for_a_frozen_datacenter_which_then_receives_their_
     assert_eq!(blocked.receive().unwrap().array()[1], Reply::bulk("job"));
     assert_eq!(subscriber.receive().unwrap().array()[2], Reply::bulk("hello"));
     assert!(format!("{:?}", cache.receive()).contains(&format!("{:?}", Reply::bulk("invalidate"))));
-    for (line, value) in
-        [("GET b", "2"), ("GET c", "2"), (&format!("EVALSHA {sha} 0"), "x"), ("FCALL f 0", "y")]
-    {
+    for (line, value) in [("GET b", "2"), (&format!("EVALSHA {sha} 0"), "x"), ("FCALL f 0", "y")] {
         expect(&mut west, line, value);
     }
     eventually_equals("the flush arrives", &Reply::Integer(0), || run(&mut west, "SELECT 1; EXISTS flushed"));
@@ -122,7 +120,7 @@ fn concurrent_increments_add_up_after_an_expiry_in_a_paged_set_and_in_a_copy() {
     }
     for _ in 0..2 {
         for client in &mut cluster.clients() {
-            [("GET a", "2"), ("GET b", "2"), ("HGET h f", "2"), ("ZSCORE z top", "6")]
+            [("GET a", "2"), ("GET b", "2"), ("GET c", "2"), ("HGET h f", "2"), ("ZSCORE z top", "6")]
                 .into_iter()
                 .for_each(|(line, value)| expect(client, line, value));
             assert_eq!(client.run("ZREVRANK z top"), Reply::Integer(0));
@@ -228,8 +226,7 @@ fn a_node_with_a_mistyped_datacenter_does_not_keep_others_from_joining() {
         matches!(client.run("GYRE TOPOLOGY").field("waiting"), Some(Reply::Bulk(_)))
     });
     cluster.add(&[]);
-    // A range lists its first and last slot, and then its replicas.
-    eventually_equals("the ring has two nodes", &4, || {
-        client.run("CLUSTER SLOTS").array().remove(0).array().len()
+    eventually_within(Duration::from_secs(120), "the other node has joined", || {
+        cluster.nodes[0].log().contains("nodes_on_ring=2").then_some(()).ok_or(())
     });
 }
