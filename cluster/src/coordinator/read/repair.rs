@@ -34,7 +34,7 @@ impl ReadRound {
     pub(super) fn poll_shipping(&mut self, cx: &mut Context<'_>) {
         match &self.phase {
             ReadPhase::AwaitShipping { merged, until } if *until <= cx.now.mono => {
-                self.begin_repair(cx, merged.clone())
+                self.begin_repair(cx, merged.clone());
             }
             _ => cx.poll_soon(),
         }
