@@ -174,6 +174,11 @@ impl ChangeIndex {
         self.unread_count.load(Ordering::Relaxed) >= self.run_entries_max as u64
     }
 
+    /// Whether the log has been read up to the sequence number `end`. May block.
+    pub(crate) fn is_read_up_to(&self, end: u64) -> bool {
+        self.content.lock().log_end >= end
+    }
+
     /// Reads the log up to the sequence number `end`, and writes a run whenever the tail is full. All commits below
     /// `end` must have finished. May block.
     pub(crate) fn read_log(

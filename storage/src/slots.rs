@@ -163,6 +163,11 @@ impl SlotSet {
         self.ranges_from(first).flat_map(|range| range.first..range.last + 1)
     }
 
+    /// The lowest slot of the set at or after `first`.
+    pub fn first_from(&self, first: Slot) -> Option<Slot> {
+        self.find(first, true)
+    }
+
     /// Returns the lowest slot, at or after `first`, that is in the set (if `is_member` is `true`) or is not
     /// in the set (if `is_member` is `false`).
     #[inline]

@@ -55,14 +55,17 @@ impl VerifiedTimes {
 
     /// The oldest verified time with `peer` among `slots`, and the slot that has that time.
     pub fn oldest(&self, peer: NodeId, slots: &SlotSet) -> Option<(Hlc, Slot)> {
-        let mut unverified_slots = slots.clone();
-        unverified_slots.subtract(&self.slots_verified_since(peer, Hlc::ZERO));
-        if let Some(slot) = unverified_slots.iter().next() {
-            return Some((Hlc::ZERO, slot));
-        }
         let ranges = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let first_requested_slot = |range: SlotRange| range.iter().find(|&slot| slots.contains(slot));
-        ranges.iter().filter_map(|&(range, time)| Some((time, first_requested_slot(range)?))).min()
+        let (mut oldest, mut next_slot) = (None, slots.first_from(0));
+        for &(range, time) in ranges {
+            let Some(slot) = next_slot.filter(|&slot| slot >= range.first) else { break };
+            if slot <= range.last {
+                oldest = oldest.into_iter().chain([(time, slot)]).min();
+                next_slot = slots.first_from(range.last + 1);
+            }
+        }
+        // A slot that is left over is in none of the ranges.
+        next_slot.map(|slot| (Hlc::ZERO, slot)).or(oldest)
     }
 
     /// The time of [`VerifiedTimes::oldest`]; zero if `slots` is empty.

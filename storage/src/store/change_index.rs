@@ -72,7 +72,7 @@ impl Store {
     fn read_change_log(&self, may_wait: bool) -> Result<(), StorageError> {
         let _salvage_guard = self.salvage_lock.read();
         let end = self.change_index.next_sequence();
-        if !self.tree.await_commits(may_wait) {
+        if !self.change_index.is_read_up_to(end) && !self.tree.await_commits(may_wait) {
             return Ok(());
         }
         let write = |batch: &mut Batch| {

@@ -189,14 +189,21 @@ impl DirtyMarks {
     ) {
         let (old, new) =
             (by_parity(&self.bitmaps, ended_generation), by_parity(&self.bitmaps, ended_generation + 1));
-        let mut segments = segments.iter().map(|&(slot, mask)| (word_of(slot), u64::from(mask))).peekable();
-        for (index, (old, new)) in old.iter().zip(new).enumerate() {
-            let mut remaining_bits = old.load(Ordering::Acquire);
-            while let Some(((_, shift), mask)) = segments.next_if(|((next, _), _)| *next == index) {
-                remaining_bits &= !(mask << shift);
-            }
-            visit(new, remaining_bits);
+        let (mut words, mut next_index) = (old.iter().zip(new), 0);
+        for word_segments in segments.chunk_by(|a, b| word_of(a.0).0 == word_of(b.0).0) {
+            let (index, clean_bits) = word_segments.iter().fold((0, 0), |(_, bits), &(slot, mask)| {
+                let (index, shift) = word_of(slot);
+                (index, bits | u64::from(mask) << shift)
+            });
+            words
+                .by_ref()
+                .take(index - next_index)
+                .for_each(|(old, new)| visit(new, old.load(Ordering::Acquire)));
+            let (old, new) = words.next().expect("every slot has a word");
+            visit(new, old.load(Ordering::Acquire) & !clean_bits);
+            next_index = index + 1;
         }
+        words.for_each(|(old, new)| visit(new, old.load(Ordering::Acquire)));
     }
 
     /// Sets the bits of `segments` in memory. Their marks must already be durable.
