@@ -106,13 +106,10 @@ impl<'a> Publisher<'a> {
             shared.pubsub.lock().recipients(kind, channel);
         queue_for_local_subscribers(worker, shared, local_groups, (kind, channel), message);
         let request = PubSubMessage::Deliver { kind, channel, payload: message };
+        worker.step(|tick| send_one_way(tick, shared, &nodes, &request));
+        self.unconfirmed_nodes.extend(nodes);
         if is_chunked(channel, message) {
-            let target_count = nodes.len();
-            let acked_count = query_nodes(worker, nodes, &request).await.len();
-            (acked_count..target_count).for_each(|_| shared.delivery_queues.record_dropped_message());
-        } else {
-            worker.step(|tick| send_one_way(tick, shared, &nodes, &request));
-            self.unconfirmed_nodes.extend(nodes);
+            self.confirm().await;
         }
         client_count as u64
     }
@@ -186,9 +183,8 @@ pub fn try_publish(
     Some(client_count as u64)
 }
 
-/// Whether the message is so long that it is sent to peers in chunks. Shorter messages can overtake a chunked
-/// message on a link. To keep a publisher's messages in order, the publisher must therefore wait until the
-/// peers have acknowledged the chunked message.
+/// Whether the message is so long that it is sent to peers in chunks. Its publisher then waits for the peers in
+/// this datacenter, so that such messages do not accumulate in memory.
 fn is_chunked(channel: &[u8], message: &[u8]) -> bool {
     FrameWriter::needs_chunks(channel.len() + message.len() + MESSAGE_OVERHEAD_BYTES)
 }
@@ -213,7 +209,7 @@ pub async fn query_nodes(
     request: &PubSubMessage<'_>,
 ) -> Vec<PubSubResponse> {
     // Confirmations and queries do not wait for other datacenters.
-    nodes.retain(|node| matches!(request, PubSubMessage::Deliver { .. }) || !worker.node().is_remote(*node));
+    nodes.retain(|node| !worker.node().is_remote(*node));
     let request = request.encode();
     match worker.execute(|core, shell, now, tag| core.send_rpc(shell, now, tag, nodes, request)).await {
         Outcome::RpcReplies(responses) => {

@@ -136,8 +136,11 @@ struct Queue {
     started_messages: Vec<ChunkedMessage<Bytes>>,
     /// The head and the tail of each large message whose first chunk has not been sent yet.
     waiting_messages: VecDeque<(Vec<u8>, Bytes)>,
-    /// The number of bytes that the messages in `started_messages` and `waiting_messages` add to the queue
-    /// size.
+    /// The large one-way RPC whose chunks are being sent.
+    started_rpc: Option<ChunkedMessage<Bytes>>,
+    /// The RPCs that must not overtake a large one-way RPC, whose sender cannot wait for a reply.
+    ordered_rpcs: VecDeque<(Vec<u8>, Bytes)>,
+    /// The number of bytes that the messages outside `send_buffer` add to the queue size.
     large_message_bytes: usize,
     /// The timestamp that is sent with each chunk: that of the most recently queued large message.
     chunk_timestamp: Hlc,
@@ -183,7 +186,17 @@ impl Link {
             self.record_dropped_message();
             return false;
         }
-        if FrameWriter::needs_chunks(total_bytes) {
+        let is_large = FrameWriter::needs_chunks(total_bytes);
+        let is_ordered = match message {
+            Message::Rpc { request, .. } if is_large => *request == RequestId::NONE,
+            Message::Rpc { .. } => queue.started_rpc.is_some() || !queue.ordered_rpcs.is_empty(),
+            _ => false,
+        };
+        if is_ordered {
+            queue.large_message_bytes += counted_bytes(total_bytes);
+            queue.ordered_rpcs.push_back((std::mem::take(&mut queue.head), buffers.share(message.tail())));
+            queue.chunk_timestamp = timestamp;
+        } else if is_large {
             queue.push_large(message, buffers);
             queue.chunk_timestamp = timestamp;
         } else {
@@ -335,8 +348,9 @@ impl Queue {
     /// buffer holds [`SEND_BUFFER_TARGET_BYTES`] bytes or no chunk is left.
     fn fill_send_buffer(&mut self) {
         while self.send_buffer.len() < SEND_BUFFER_TARGET_BYTES {
+            let has_written_rpc = self.write_ordered_rpc();
             self.start_chunking();
-            if self.started_messages.is_empty() {
+            if !has_written_rpc && self.started_messages.is_empty() {
                 return;
             }
             self.started_messages.retain_mut(|message| {
@@ -348,6 +362,36 @@ impl Queue {
                 !is_last
             });
         }
+    }
+
+    /// Appends the next frame of the ordered RPCs to the send buffer. Returns `false` if none is ready.
+    fn write_ordered_rpc(&mut self) -> bool {
+        if self.started_rpc.is_none()
+            && let Some((head, tail)) = self.ordered_rpcs.pop_front()
+        {
+            let total_bytes = head.len() + tail.len();
+            if !FrameWriter::needs_chunks(total_bytes) {
+                FrameWriter::write_message(
+                    MESSAGE_FRAME,
+                    self.chunk_timestamp,
+                    &[&head, &tail],
+                    &mut self.send_buffer,
+                );
+                self.large_message_bytes -= counted_bytes(total_bytes);
+                return true;
+            }
+            if self.frame_writer.can_begin(total_bytes) {
+                self.started_rpc = Some(self.frame_writer.begin(MESSAGE_FRAME, head, tail));
+            } else {
+                self.ordered_rpcs.push_front((head, tail));
+            }
+        }
+        let Some(message) = &mut self.started_rpc else { return false };
+        if self.frame_writer.write_chunk(message, self.chunk_timestamp, &mut self.send_buffer) {
+            self.large_message_bytes -= counted_bytes(message.total_bytes());
+            self.started_rpc = None;
+        }
+        true
     }
 
     /// Moves as many messages from `waiting_messages` to `started_messages` as the [`FrameLimits`] on partly

@@ -75,6 +75,15 @@ pub async fn sizes(cx: &CommandContext) -> CommandResult {
 /// Sends `request` to all members, including this node. Returns the members sorted by address, each with its
 /// response. The response is `None` if the member has not responded in time.
 async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member, Option<Vec<u8>>)> {
+    query_members(cx, request, |_| true).await
+}
+
+/// Like [`query_all_nodes`], for the members that `is_included` selects.
+async fn query_members(
+    cx: &CommandContext,
+    request: &[&[u8]],
+    is_included: impl Fn(&Member) -> bool,
+) -> Vec<(Member, Option<Vec<u8>>)> {
     let local_node = cx.node();
     let mut members = match (**local_node.topology.load()).as_ref() {
         Some(topology) => topology.current_members().cloned().collect(),
@@ -93,7 +102,7 @@ async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member,
         };
         (member, response.filter(|response| !response.is_empty()))
     };
-    join_all(members.into_iter().map(query)).await
+    join_all(members.into_iter().filter(is_included).map(query)).await
 }
 
 /// This node's response to a request from [`query_all_nodes`]. The response is empty if the request type is

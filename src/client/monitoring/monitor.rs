@@ -11,13 +11,14 @@ use std::time::Duration;
 use gyre_commands::CommandResult;
 use gyre_protocol::{OwnedArgs, Reply};
 
-use super::{LINES_REQUEST, MONITORING_RPC, query_all_nodes};
+use super::{LINES_REQUEST, MONITORING_RPC, query_members};
 use crate::client::acl::CommandOrigin;
 use crate::client::state::CommandContext;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// `MONITOR`. Replies once all live nodes have started to buffer lines for this monitor.
+/// `MONITOR`. Replies once all live nodes of this datacenter have started to buffer lines for this monitor. The
+/// other datacenters are polled separately, so that they do not delay the local lines.
 pub async fn monitor(cx: &CommandContext) -> CommandResult {
     let monitor_id = rand::random();
     let current_id = cx.with_immediate_context(|cx| {
@@ -26,17 +27,19 @@ pub async fn monitor(cx: &CommandContext) -> CommandResult {
         current_id
     });
     if current_id == Some(monitor_id) {
-        fetch_lines(cx, monitor_id).await;
-        tokio::task::spawn_local(stream_lines(cx.clone(), monitor_id));
+        fetch_lines(cx, monitor_id, false).await;
+        for is_remote in [false, true] {
+            tokio::task::spawn_local(stream_lines(cx.clone(), monitor_id, is_remote));
+        }
     }
     Ok(Reply::Ok)
 }
 
 /// Sends new lines to the monitor until it disconnects, sends RESET, or loses the permission to run MONITOR.
-async fn stream_lines(cx: CommandContext, monitor_id: u64) {
+async fn stream_lines(cx: CommandContext, monitor_id: u64, is_remote: bool) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let lines = fetch_lines(&cx, monitor_id).await;
+        let lines = fetch_lines(&cx, monitor_id, is_remote).await;
         let connection = cx
             .connection()
             .filter(|candidate| candidate.session.borrow().settings.monitor_id == Some(monitor_id));
@@ -53,9 +56,13 @@ async fn stream_lines(cx: CommandContext, monitor_id: u64) {
     }
 }
 
-/// Polls all nodes for their buffered lines, and returns them sorted by timestamp.
-async fn fetch_lines(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
-    let responses = query_all_nodes(cx, &[MONITORING_RPC, LINES_REQUEST, &monitor_id.to_le_bytes()]).await;
+/// Polls the local or the remote nodes for their buffered lines, and returns them sorted by timestamp.
+async fn fetch_lines(cx: &CommandContext, monitor_id: u64, is_remote: bool) -> Vec<u8> {
+    let responses =
+        query_members(cx, &[MONITORING_RPC, LINES_REQUEST, &monitor_id.to_le_bytes()], |member| {
+            cx.node().is_remote(member.id) == is_remote
+        })
+        .await;
     let responses = responses.iter().filter_map(|(_, lines)| lines.as_ref());
     let mut lines: Vec<&[u8]> =
         responses.flat_map(|lines| lines.split_inclusive(|byte| *byte == b'\n')).collect();
