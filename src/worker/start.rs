@@ -90,6 +90,7 @@ async fn run(
         datacenter: config.datacenter.clone(),
         shipping_queue: Arc::clone(&node.shipping_queue),
         is_shipper: index == 1,
+        spill_space: node.store.spill_space().clone(),
         worker_index: u16::try_from(index).expect("the number of workers is limited"),
         ..CoordinatorConfig::new(node.id, node.actor.current())
     };

@@ -4,14 +4,12 @@
 //! chunk = starts a replacement u8 | version | patch
 //! ```
 
-use std::sync::Arc;
-
 use crate::elements::{Element, ElementKind, ElementLoader, Elements, Patch};
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::record::Record;
 use crate::row::{Body, Cell, Row};
-use crate::spill::{SpillFile, SpillSpace};
+use crate::spill::{SpillSpace, SpilledBlocks};
 use crate::version::Version;
 use crate::wire::{Malformed, Reader, put_version};
 
@@ -30,12 +28,10 @@ pub enum BulkChange {
     Remove,
 }
 
-/// The rows of a bulk write, in a spill file. Iterating over them yields the encoded chunks. Cheap to clone.
+/// The rows of a bulk write, in a spill file. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct BulkRows {
-    file: Arc<SpillFile>,
-    next_offset: u64,
-    chunk_count: u32,
+    chunks: SpilledBlocks,
     version: Version,
     count_changes: [isize; ElementKind::COUNT],
     added_bytes: usize,
@@ -53,9 +49,8 @@ impl BulkRows {
         change: BulkChange,
         elements: impl Iterator<Item = Element>,
     ) -> Result<BulkRows, StorageError> {
-        let (file, count_changes) = (space.create_file()?, [0; ElementKind::COUNT]);
-        let mut rows =
-            BulkRows { file, next_offset: 0, chunk_count: 0, version, count_changes, added_bytes: 0 };
+        let (chunks, count_changes) = (SpilledBlocks::create(space)?, [0; ElementKind::COUNT]);
+        let mut rows = BulkRows { chunks, version, count_changes, added_bytes: 0 };
         let (mut elements, mut previous_id) = (elements.peekable(), None);
         while elements.peek().is_some() {
             let mut patch = Patch::default();
@@ -76,18 +71,17 @@ impl BulkRows {
                     break;
                 }
             }
-            let mut chunk = vec![u8::from(change == BulkChange::Replace && rows.chunk_count == 0)];
+            let mut chunk = vec![u8::from(change == BulkChange::Replace && rows.chunks.block_count() == 0)];
             put_version(&mut chunk, version);
             chunk.extend(patch.into_bytes());
-            rows.file.append(&chunk)?;
-            rows.chunk_count += 1;
+            rows.chunks.push(&chunk)?;
         }
         Ok(rows)
     }
 
-    /// The number of chunks that the iterator has yet to yield.
-    pub fn chunk_count(&self) -> u32 {
-        self.chunk_count
+    /// The encoded chunks.
+    pub fn into_chunks(self) -> SpilledBlocks {
+        self.chunks
     }
 
     /// The version of all rows.
@@ -115,7 +109,7 @@ impl BulkRows {
     /// If the spill file is unreadable.
     pub fn apply_to(self, record: Record, space: &SpillSpace) -> Result<Record, StorageError> {
         let mut loader = RecordLoader::new(record, space);
-        for bytes in self {
+        for bytes in self.chunks {
             let bytes = bytes?;
             let Chunk { version, patch, .. } = Chunk::decode(&bytes)?;
             for row in Patch::decode(patch, version).ok_or_else(|| corrupt(Malformed))? {
@@ -123,15 +117,6 @@ impl BulkRows {
             }
         }
         Ok(loader.finish())
-    }
-}
-
-impl Iterator for BulkRows {
-    type Item = Result<Vec<u8>, StorageError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.chunk_count = self.chunk_count.checked_sub(1)?;
-        Some(self.file.read(&mut self.next_offset))
     }
 }
 

@@ -71,7 +71,7 @@ pub use record::{
 pub use row::{ACTOR_ROTATION_STEP, Body, Cell, EMBSTR_BYTES_MAX, Row, StringEncoding, is_same_process};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRange, SlotSet};
-pub use spill::SpillSpace;
+pub use spill::{SpillSpace, SpilledBlocks};
 pub use stats::{CorruptionStats, EngineStats, PageStats, StoreStats};
 pub use store::{
     Checkpoint, CompactionRange, ElementsPage, EvictionSample, FORMAT, HiddenRowQuery, MeasureRequest,

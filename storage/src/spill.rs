@@ -115,6 +115,64 @@ impl Drop for SpillFile {
     }
 }
 
+/// Consecutive blocks of a spill file. Iterating reads and removes them. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct SpilledBlocks {
+    file: Arc<SpillFile>,
+    offsets: std::ops::Range<u64>,
+    block_count: u32,
+}
+
+impl SpilledBlocks {
+    /// Creates a spill file without blocks.
+    ///
+    /// # Errors
+    /// If too many spill files are open, or the file system fails.
+    pub fn create(space: &SpillSpace) -> Result<SpilledBlocks, StorageError> {
+        Ok(SpilledBlocks { file: space.create_file()?, offsets: 0..0, block_count: 0 })
+    }
+
+    /// Appends a block.
+    ///
+    /// # Errors
+    /// If the disk is full or fails. No further block may then be appended.
+    ///
+    /// # Panics
+    /// If these are not the last blocks of their file.
+    pub fn push(&mut self, block: &[u8]) -> Result<(), StorageError> {
+        assert_eq!(self.file.append(block)?, self.offsets.end, "the blocks are consecutive");
+        (self.offsets.end, self.block_count) = (self.file.len(), self.block_count + 1);
+        Ok(())
+    }
+
+    /// Removes and returns all blocks. Later ones are appended to the same file.
+    #[must_use]
+    pub fn take_all(&mut self) -> SpilledBlocks {
+        let blocks = self.clone();
+        (self.offsets.start, self.block_count) = (self.offsets.end, 0);
+        blocks
+    }
+
+    /// The number of remaining blocks.
+    pub fn block_count(&self) -> u32 {
+        self.block_count
+    }
+
+    /// The disk space of the remaining blocks.
+    pub fn bytes(&self) -> u64 {
+        self.offsets.end.saturating_sub(self.offsets.start)
+    }
+}
+
+impl Iterator for SpilledBlocks {
+    type Item = Result<Vec<u8>, StorageError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.block_count = self.block_count.checked_sub(1)?;
+        Some(self.file.read(&mut self.offsets.start))
+    }
+}
+
 fn checksum(bytes: &[u8]) -> u64 {
     mur3::murmurhash3_x64_128(bytes, 0).0
 }

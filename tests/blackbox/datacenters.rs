@@ -230,3 +230,46 @@ fn a_node_with_a_mistyped_datacenter_does_not_keep_others_from_joining() {
         cluster.nodes[0].log().contains("nodes_on_ring=2").then_some(()).ok_or(())
     });
 }
+
+#[test]
+fn large_messages_and_monitor_do_not_wait_for_a_frozen_datacenter() {
+    let cluster = start(1, &[]);
+    let [mut publisher, mut monitor, mut subscriber] = [0, 0, 1].map(|node| cluster.client(node));
+    subscriber.run("SUBSCRIBE news");
+    eventually_equals("the subscription is known", &Reply::Integer(1), || {
+        publisher.run("PUBSUB NUMSUB news").array().remove(1)
+    });
+    cluster.nodes[1].freeze();
+    let started_at = Instant::now();
+    monitor.run("MONITOR");
+    let messages = [3_000_000, 1, 300_000, 2, 1_000_000, 3].map(|length| "m".repeat(length));
+    for message in &messages {
+        assert_eq!(publisher.call(&[b"PUBLISH", b"news", message.as_bytes()]), Reply::Integer(1));
+        monitor.receive().unwrap();
+    }
+    assert!(started_at.elapsed() < Duration::from_secs(5));
+    cluster.nodes[1].thaw();
+    for message in &messages {
+        assert_eq!(subscriber.receive().unwrap().array().remove(2).text().len(), message.len());
+    }
+}
+
+#[test]
+fn bulk_writes_and_transactions_larger_than_the_queue_appear_as_a_whole() {
+    let cluster = start(3, &["--memory", "64mb", "--wan-queue-size", "4mb", "--wan-delay-ms", "10"]);
+    cluster.nodes.iter().for_each(|node| wait_for_datacenters(node, 2));
+    let [mut east, mut west] = [0, 4].map(|node| cluster.client(node));
+    let mut expect_atomic_change = |audit: &str, before: [i64; 3], after: [i64; 3]| {
+        eventually_within(Duration::from_secs(60), "the transaction arrives", || {
+            let replies = run(&mut west, &format!("MULTI; {audit}; EXEC")).array();
+            let numbers = Vec::from_iter(replies.into_iter().map(Reply::integer));
+            assert!(numbers == before || numbers == after, "{audit}: {numbers:?}");
+            (numbers == after).then_some(()).ok_or(())
+        });
+    };
+    let pushes = String::from_iter((0..20_000).map(|number| format!("RPUSH list {number:01000}; ")));
+    run(&mut east, &format!("MULTI; SET first 1; {pushes}SET last 1; EXEC"));
+    expect_atomic_change("EXISTS first; LLEN list; EXISTS last", [0; 3], [1, 20_000, 1]);
+    run(&mut east, "MULTI; COPY list copy; RENAME list moved; EXEC");
+    expect_atomic_change("LLEN list; LLEN copy; LLEN moved", [20_000, 0, 0], [0, 20_000, 20_000]);
+}

@@ -15,13 +15,12 @@ use super::{Control, NEVER};
 use crate::node::NodeId;
 use crate::repair::{WorkId, WorkOutput};
 use crate::ring::Datacenter;
-use crate::shipping::ShippingState;
+use crate::shipping::{BACKLOG_AGE, ShippingState};
 use crate::time::MonoMicros;
 use crate::topology::Topology;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A queue with older writes has a backlog.
-const BACKLOG_AGE: Duration = Duration::from_secs(1);
+
 /// The time within which all nodes learn of a backlog.
 const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(2);
 /// The time that the rows of a gap take to reach their local replicas, plus the skew of the hybrid logical clocks.
@@ -93,7 +92,7 @@ impl Control {
             queue.record_gap(self.clock.mark(context.now.wall));
         }
         let has_backlog = others.iter().any(|other| {
-            queue.status(&other.name, now).lag > BACKLOG_AGE
+            queue.has_backlog(&other.name, now)
                 && other.ring.members().iter().any(|node| self.is_available(*node))
         });
         let own_state = ShippingState { last_gap: queue.last_gap(), has_backlog };

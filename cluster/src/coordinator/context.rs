@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
+use gyre_storage::{Hlc, KeyRef, Record, Slot, SpillSpace, Version};
 use hashbrown::HashTable;
 
 use super::peers::Peers;
@@ -38,6 +38,8 @@ pub struct CoordinatorConfig {
     pub shipping_queue: Arc<ShippingQueue>,
     /// Whether this worker sends those writes. Exactly one does, which keeps them in order.
     pub is_shipper: bool,
+    /// Where large writes from and for other datacenters are kept.
+    pub spill_space: SpillSpace,
     /// The index of the worker that owns this coordinator.
     pub worker_index: u16,
     /// Identifies the current run of this node (not an OS PID). It must differ after every start, so that a
@@ -98,6 +100,7 @@ impl CoordinatorConfig {
             datacenter: String::new(),
             shipping_queue: Arc::default(),
             is_shipper: false,
+            spill_space: SpillSpace::default(),
             worker_index: 0,
             process_id: actor,
             actor: Actor::new(actor),

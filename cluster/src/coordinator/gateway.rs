@@ -5,9 +5,10 @@
 //! equal for the next compare-and-set. A write waits until the replicas have its [`Dependencies`].
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
-use gyre_storage::Version;
+use gyre_storage::{SpillSpace, Version};
 use slab::Slab;
 
 use super::Coordinator;
@@ -16,12 +17,20 @@ use super::shell::{LinkId, OpId, Shell, Tag};
 use crate::level::Consistency;
 use crate::message::{Message, Reason, RequestId};
 use crate::outcome::Outcome;
-use crate::shipping::decode_batch;
+use crate::shipping::{Fragment, Reassembly};
 use crate::time::{MonoMicros, Now};
 use crate::transaction::{Dependencies, TransactionPart};
 
 /// Batches are rejected while the waiting writes take this much memory.
 const WAITING_BYTES_MAX: usize = 32 << 20;
+/// A write counts with at most this size, so that a large one does not keep out those on which it depends.
+const COUNTED_WRITE_BYTES_MAX: usize = 4 << 20;
+/// The limit on incomplete batches. Each sender has at most one.
+const TRANSFERS_MAX: usize = 16;
+/// An incomplete batch is discarded after this long without a fragment.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// An attempt to commit a large write may take any time, of which at most this much counts toward the timeouts.
+const COUNTED_ATTEMPT_TIME_MAX: Duration = Duration::from_millis(500);
 /// A commit takes no further write once it has reached one of these limits.
 const COMMIT_WRITES_MAX: usize = 4_096;
 const COMMIT_KEYS_MAX: usize = 512;
@@ -44,6 +53,11 @@ pub(super) struct Gateway {
     waiting_bytes: usize,
     arrival_count: u64,
     batches: Slab<ReceivedBatch>,
+    transfers: BTreeMap<LinkId, Transfer>,
+    /// When to tell the senders that their batches are still in progress.
+    keepalive_at: MonoMicros,
+    /// When the commit in progress began, if it is large.
+    large_commit_started_at: Option<MonoMicros>,
     /// The writes of the commit in progress.
     committing: Vec<WriteId>,
     /// The result of that commit.
@@ -64,7 +78,15 @@ struct ReceivedBatch {
     has_gap: bool,
 }
 
-fn memory_bytes(parts: &[TransactionPart]) -> usize {
+/// A batch of which only some fragments have arrived.
+#[derive(Debug)]
+struct Transfer {
+    attempt: u64,
+    reassembly: Reassembly,
+    received_at: MonoMicros,
+}
+
+fn counted_bytes(parts: &[TransactionPart]) -> usize {
     parts
         .iter()
         .map(|part| {
@@ -73,7 +95,8 @@ fn memory_bytes(parts: &[TransactionPart]) -> usize {
                 + part.rows.bytes()
                 + part.dependencies.bytes()
         })
-        .sum()
+        .sum::<usize>()
+        .min(COUNTED_WRITE_BYTES_MAX)
 }
 
 impl Gateway {
@@ -82,6 +105,11 @@ impl Gateway {
     }
 
     pub(super) fn next_deadline(&self) -> Option<MonoMicros> {
+        let is_busy = !self.batches.is_empty() || !self.transfers.is_empty();
+        self.next_commit_at().into_iter().chain(is_busy.then_some(self.keepalive_at)).min()
+    }
+
+    fn next_commit_at(&self) -> Option<MonoMicros> {
         (self.outcome.is_some() || self.committing.is_empty() && !self.waiting.is_empty())
             .then_some(self.retry_at)
     }
@@ -90,6 +118,11 @@ impl Gateway {
     fn next_commit(&mut self, now: MonoMicros) -> Vec<TransactionPart> {
         let (mut merged, mut bytes) = (BTreeMap::<_, TransactionPart>::new(), 0);
         for (id, (parts, _)) in self.waiting.iter().take(self.writes_max.unwrap_or(COMMIT_WRITES_MAX)) {
+            // A bulk write is committed alone, because its chunks cannot be merged with other rows.
+            let is_bulk = parts.iter().any(|part| part.bulk.is_some());
+            if is_bulk && !merged.is_empty() {
+                break;
+            }
             for part in parts {
                 let key = part.key();
                 let append = |earlier: &mut TransactionPart| {
@@ -102,8 +135,9 @@ impl Gateway {
                     .or_insert_with(|| part.clone());
             }
             self.committing.push(*id);
-            bytes += memory_bytes(parts);
-            if merged.len() >= COMMIT_KEYS_MAX || bytes >= COMMIT_BYTES_MAX {
+            bytes += counted_bytes(parts);
+            self.large_commit_started_at = (is_bulk || bytes >= COUNTED_WRITE_BYTES_MAX).then_some(now);
+            if is_bulk || merged.len() >= COMMIT_KEYS_MAX || bytes >= COMMIT_BYTES_MAX {
                 break;
             }
         }
@@ -113,11 +147,45 @@ impl Gateway {
         merged.into_values().collect()
     }
 
+    /// Returns the writes of the batch that `fragment` completes. Otherwise returns the reply, unless the fragment is a
+    /// duplicate.
+    fn reassemble(
+        &mut self,
+        now: MonoMicros,
+        (link, request): (LinkId, RequestId),
+        fragment: &Fragment,
+        space: &SpillSpace,
+    ) -> ControlFlow<Option<Message<'static>>, Vec<Vec<TransactionPart>>> {
+        let (attempt, reply) = (fragment.attempt, |message| ControlFlow::Break(Some(message)));
+        if self.transfers.get(&link).is_some_and(|transfer| {
+            (attempt, fragment.index) < (transfer.attempt, transfer.reassembly.next_index)
+        }) {
+            return ControlFlow::Break(None);
+        }
+        let transfer = self.transfers.remove(&link).filter(|transfer| transfer.attempt == attempt);
+        let mut reassembly = transfer.map(|transfer| transfer.reassembly).unwrap_or_default();
+        let is_full = self.waiting_bytes >= WAITING_BYTES_MAX
+            || self.transfers.len() >= TRANSFERS_MAX && !fragment.is_whole_batch();
+        if fragment.index != reassembly.next_index || fragment.index == 0 && is_full {
+            return reply(Message::Failed { request, reason: Reason::Overloaded });
+        }
+        match reassembly.push(fragment, space) {
+            Ok(Some(writes)) => ControlFlow::Continue(writes),
+            Ok(None) => {
+                // The waiting writes may depend on this batch.
+                self.progressed_at = now;
+                self.transfers.insert(link, Transfer { attempt, reassembly, received_at: now });
+                reply(Message::Applied { request })
+            }
+            Err(_) => reply(Message::Conflict { request }),
+        }
+    }
+
     /// Removes `writes`, and replies to the batches that are now complete.
     fn finish(&mut self, shell: &mut dyn Shell, now: MonoMicros, writes: &[WriteId], is_committed: bool) {
         (self.progressed_at, self.writes_max) = (now, None);
         for (parts, index) in writes.iter().filter_map(|id| self.waiting.remove(id)) {
-            self.waiting_bytes -= memory_bytes(&parts);
+            self.waiting_bytes -= counted_bytes(&parts);
             let batch = self.batches.get_mut(index).expect("a batch outlives its writes");
             batch.has_gap |= !is_committed;
             batch.waiting_count -= 1;
@@ -141,14 +209,19 @@ impl Coordinator {
         bytes: &[u8],
     ) {
         let gateway = &mut self.gateway;
-        if gateway.waiting_bytes >= WAITING_BYTES_MAX {
-            return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
-        }
-        let Ok(writes) = decode_batch(bytes) else {
+        let Ok(fragment) = Fragment::decode(bytes) else {
             return shell.respond(link, &Message::Conflict { request });
         };
+        let writes =
+            match gateway.reassemble(now.mono, (link, request), &fragment, &self.env.config.spill_space) {
+                ControlFlow::Continue(writes) => writes,
+                ControlFlow::Break(reply) => {
+                    return reply.iter().for_each(|reply| shell.respond(link, reply));
+                }
+            };
         if gateway.waiting.is_empty() {
-            gateway.progressed_at = now.mono;
+            (gateway.progressed_at, gateway.keepalive_at) =
+                (now.mono, now.mono + self.env.config.request_timeout / 4);
         }
         let index = gateway.batches.insert(ReceivedBatch {
             link,
@@ -160,7 +233,7 @@ impl Coordinator {
             let version =
                 parts.iter().map(|part| part.rows.newest_version()).fold(Version::ZERO, Version::max);
             gateway.arrival_count += 1;
-            gateway.waiting_bytes += memory_bytes(&parts);
+            gateway.waiting_bytes += counted_bytes(&parts);
             gateway.waiting.insert((version, gateway.arrival_count), (parts, index));
         }
         self.advance_gateway(shell, now);
@@ -170,7 +243,15 @@ impl Coordinator {
         if let Some(outcome) = self.gateway.outcome.take() {
             self.on_gateway_commit(shell, now, &outcome);
         }
-        if self.gateway.next_deadline().is_some_and(|at| at <= now.mono) {
+        let gateway = &mut self.gateway;
+        gateway.transfers.retain(|_, transfer| now.mono.since(transfer.received_at) < TRANSFER_TIMEOUT);
+        if gateway.keepalive_at <= now.mono {
+            gateway.keepalive_at = now.mono + self.env.config.request_timeout / 4;
+            for (_, &ReceivedBatch { link, request, .. }) in &gateway.batches {
+                shell.respond(link, &Message::InProgress { request });
+            }
+        }
+        if gateway.next_commit_at().is_some_and(|at| at <= now.mono) {
             let (parts, retry_id) = (self.gateway.next_commit(now.mono), self.gateway.retry_id.take());
             self.commit(
                 shell,
@@ -186,9 +267,14 @@ impl Coordinator {
 
     /// Applying rows twice is harmless, so a commit with an unknown outcome is repeated too.
     fn on_gateway_commit(&mut self, shell: &mut dyn Shell, now: Now, outcome: &Outcome) {
-        let (writes, stall) =
-            (std::mem::take(&mut self.gateway.committing), now.mono.since(self.gateway.progressed_at));
         let gateway = &mut self.gateway;
+        if let Some(started_at) = gateway.large_commit_started_at {
+            gateway.progressed_at = now.mono.min(
+                gateway.progressed_at + now.mono.since(started_at).saturating_sub(COUNTED_ATTEMPT_TIME_MAX),
+            );
+        }
+        let (writes, stall) =
+            (std::mem::take(&mut gateway.committing), now.mono.since(gateway.progressed_at));
         match *outcome {
             Outcome::Committed => return gateway.finish(shell, now.mono, &writes, true),
             _ if stall >= COMMIT_TIMEOUT => {

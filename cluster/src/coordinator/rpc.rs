@@ -13,6 +13,7 @@ use crate::level::{Consistency, QuorumMode, Scope};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
+use crate::shipping::{Delivery, Ticket};
 use crate::time::Now;
 
 impl Coordinator {
@@ -155,18 +156,18 @@ impl Operation for RpcOp {
     }
 }
 
-/// One attempt to deliver a batch of [shipped writes](crate::shipping) to a gateway.
+/// One attempt to deliver a fragment of [shipped writes](crate::shipping) to a gateway.
 #[derive(Debug)]
 pub(crate) struct ShipOp {
     gateway: NodeId,
-    attempt: u64,
+    ticket: Ticket,
     bytes: Vec<u8>,
-    is_delivered: bool,
+    delivery: Delivery,
 }
 
 impl ShipOp {
-    pub(super) fn new(gateway: NodeId, attempt: u64, bytes: Vec<u8>) -> ShipOp {
-        ShipOp { gateway, attempt, bytes, is_delivered: false }
+    pub(super) fn new(gateway: NodeId, ticket: Ticket, bytes: Vec<u8>) -> ShipOp {
+        ShipOp { gateway, ticket, bytes, delivery: Delivery::Failed }
     }
 }
 
@@ -181,10 +182,14 @@ impl Operation for ShipOp {
         if response.from != self.gateway {
             return Action::Wait;
         }
-        if matches!(response.body, ResponseBody::Conflict) {
-            cx.env.record_shipping_gap(cx.now);
-        }
-        self.is_delivered = matches!(response.body, ResponseBody::Applied | ResponseBody::Conflict);
+        self.delivery = match response.body {
+            ResponseBody::Applied => Delivery::Acknowledged,
+            ResponseBody::Conflict => {
+                cx.env.record_shipping_gap(cx.now);
+                Delivery::Abandoned
+            }
+            _ => Delivery::Failed,
+        };
         Action::Remove
     }
 
@@ -193,6 +198,6 @@ impl Operation for ShipOp {
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {
-        cx.env.config.shipping_queue.finish(self.attempt, self.is_delivered, cx.now.mono);
+        cx.env.config.shipping_queue.finish(self.ticket, self.delivery, cx.now.mono);
     }
 }

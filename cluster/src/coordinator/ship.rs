@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{Record, Row};
+use gyre_storage::{Body, Cell, Record, Row};
 
 use super::Coordinator;
 use super::context::{Context, CoordinatorState};
@@ -14,14 +14,17 @@ use super::rpc::ShipOp;
 use super::shell::Shell;
 use crate::node::NodeId;
 use crate::ring::Ring;
-use crate::shipping::{ShippedRows, encode_write};
+use crate::shipping::{EncodedWrite, ShippedRows};
 use crate::time::{MonoMicros, Now};
-use crate::transaction::{Dependencies, TransactionPart};
+use crate::transaction::{BulkPart, Dependencies, TransactionPart};
 
 /// The interval between two batches. It limits how often a gateway locks a hot key.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// This many nodes share a gateway, which can commit their interdependent transactions together.
 const SENDERS_PER_GATEWAY: usize = 4;
+
+/// Outside a transaction, a longer string is left to anti-entropy, which copies it less often. A row is always atomic.
+const STRING_BYTES_MAX: usize = 16 << 20;
 
 impl Context<'_> {
     /// Whether a write to `replicas` leaves out other datacenters.
@@ -42,29 +45,53 @@ impl Context<'_> {
     /// Queues `row`, which is being written to `replicas`, for the other datacenters. Returns whether there are any.
     #[inline]
     pub(super) fn ship_row(&self, replicas: &Replicas, row: &Row<'_>, dependencies: &Dependencies) -> bool {
-        self.must_ship(replicas)
-            .then(|| self.ship(&[(row.key, &Record::from_row(row), dependencies)]))
-            .is_some()
+        if !self.must_ship(replicas) {
+            return false;
+        }
+        if matches!((row.cell, row.body), (Cell::Register, Body::Value(value)) if value.len() > STRING_BYTES_MAX)
+        {
+            self.env.record_shipping_gap(self.now);
+        } else {
+            self.ship(&[ShippedRows {
+                key: row.key,
+                rows: &Record::from_row(row),
+                dependencies,
+                bulk: None,
+            }]);
+        }
+        true
     }
 
-    /// Queues the rows of a committed transaction.
-    pub(super) fn ship_transaction(&self, parts: &[TransactionPart]) {
-        let written = parts.iter().filter(|part| part.is_write());
-        self.ship(&Vec::from_iter(written.map(|part| (part.key(), &part.rows, &part.dependencies))));
+    /// Queues the rows of a committed transaction. `chunks` is empty, or has an element for each part. Returns whether
+    /// all queues had capacity.
+    pub(super) fn ship_transaction(
+        &self,
+        parts: &[TransactionPart],
+        chunks: &[Option<Box<BulkPart>>],
+    ) -> bool {
+        let written = parts.iter().enumerate().filter(|(_, part)| part.is_write());
+        self.ship(&Vec::from_iter(written.map(|(index, part)| ShippedRows {
+            key: part.key(),
+            rows: &part.rows,
+            dependencies: &part.dependencies,
+            bulk: chunks.get(index).and_then(Option::as_deref).filter(|bulk| !bulk.unstaged.is_empty()),
+        })))
     }
 
-    fn ship(&self, parts: &[ShippedRows<'_>]) {
-        let (config, write) = (&self.env.config, encode_write(parts));
+    fn ship(&self, parts: &[ShippedRows<'_>]) -> bool {
+        let (config, mut is_queued) = (&self.env.config, true);
+        let write = EncodedWrite::new(parts, &config.spill_space);
         for remote in
             self.env.global_ring.datacenters().iter().filter(|other| other.name != config.datacenter)
         {
-            if !write
-                .as_ref()
-                .is_some_and(|write| config.shipping_queue.push(&remote.name, write, self.now.mono))
-            {
-                self.env.record_shipping_gap(self.now);
-            }
+            is_queued &= config
+                .shipping_queue
+                .push(&remote.name, &write, self.now.mono, || self.shell.spare_disk_bytes());
         }
+        if !is_queued {
+            self.env.record_shipping_gap(self.now);
+        }
+        is_queued
     }
 }
 
@@ -103,10 +130,10 @@ impl Coordinator {
         for datacenter in Arc::clone(&self.env.global_ring).datacenters() {
             while self.overload_error().is_none()
                 && let Some(gateway) = self.env.choose_gateway(&datacenter.ring)
-                && let Some((attempt, bytes)) =
-                    self.env.config.shipping_queue.next_batch(&datacenter.name, gateway, now.mono)
+                && let Some((ticket, bytes)) =
+                    self.env.config.shipping_queue.next_fragment(&datacenter.name, gateway, now.mono)
             {
-                let ship = ShipOp::new(gateway, attempt, bytes);
+                let ship = ShipOp::new(gateway, ticket, bytes);
                 self.start_operation(shell, now, Origin::Background, NO_KEY, AnyOperation::Ship(ship));
             }
         }

@@ -60,7 +60,7 @@
 //! | 53 | Digest with [`DigestScope::WithDeletions`] | as for kind 4 |
 //! | 54 | Busy | list of worker indexes |
 //! | 55 | Stage | request, transaction, index, \[chunk\] |
-//! | 56 | Ship | request, batch |
+//! | 56 | Ship | request, fragment |
 //!
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, if a read needs only some
 //! elements of a collection, the IDs of those elements. Kind numbers are never reused. During a rolling

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use gyre_storage::{BulkRows, Hlc, KeyRef, Record, Slot, Version};
+use gyre_storage::{Hlc, KeyRef, Record, Slot, SpilledBlocks, Version};
 
 use super::dependencies::Dependencies;
 use crate::key::KeyBuf;
@@ -49,11 +49,26 @@ pub struct TransactionPart {
 /// The bulk writes of one key. Their chunks are *staged* on the participants before the prepare phase.
 #[derive(Clone, Debug)]
 pub(crate) struct BulkPart {
-    /// The indexes of the chunks that have yet to be applied. The chunks of a transaction are numbered consecutively.
+    /// The indexes of the chunks that have yet to be applied. The chunks of a transaction are numbered consecutively
+    /// when its commit begins.
     pub(crate) chunks: Range<u32>,
     pub(crate) oldest_timestamp: Hlc,
     /// On the coordinator, the chunks that have yet to be staged.
-    pub(crate) unstaged: Vec<BulkRows>,
+    pub(crate) unstaged: Vec<SpilledBlocks>,
+}
+
+impl BulkPart {
+    pub(crate) fn new(oldest_timestamp: Hlc, chunks: impl IntoIterator<Item = SpilledBlocks>) -> BulkPart {
+        let unstaged = chunks.into_iter().filter(|chunks| chunks.block_count() > 0).collect();
+        BulkPart { chunks: 0..0, oldest_timestamp, unstaged }
+    }
+
+    /// Numbers the chunks from `first_index` on, and returns the next index.
+    pub(crate) fn number_chunks(&mut self, first_index: u32) -> u32 {
+        self.chunks =
+            first_index..first_index + self.unstaged.iter().map(SpilledBlocks::block_count).sum::<u32>();
+        self.chunks.end
+    }
 }
 
 impl PartialEq for BulkPart {

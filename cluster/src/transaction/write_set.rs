@@ -288,13 +288,12 @@ impl WriteSet {
     /// Removes all keys, and returns the input of the commit: one [`TransactionPart`] per key, with the
     /// digest of the record that was read and the rows to write.
     pub fn take_parts(&mut self) -> Vec<TransactionPart> {
-        let mut chunk_count = 0;
         let part = |entry: Entry| {
             // A key that was created and flushed leaves a tombstone, by which `WATCH` detects the write.
             let flushed_creation = entry.flushed_creation.filter(|_| entry.written_rows.is_absent());
             let rows = flushed_creation
                 .map_or(entry.written_rows, |version| Record::from_register(version, None, None));
-            let bulk = entry.bulk.map(|bulk| Box::new(bulk.into_part(&mut chunk_count)));
+            let bulk = entry.bulk.map(|bulk| Box::new(bulk.into_part()));
             TransactionPart {
                 bulk,
                 dependencies: entry.dependencies,

@@ -232,6 +232,7 @@ impl Node {
                     .map_or_else(ShippingQueue::default, |bytes| ShippingQueue::new(bytes, true)),
             ),
             transactions: Arc::clone(&transactions),
+            spill_space: store.spill_space().clone(),
             ..defaults
         };
         let worker = |index: usize| {

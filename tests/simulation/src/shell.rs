@@ -9,6 +9,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::rmw::SiblingAlert;
+use gyre_cluster::shipping::{Fragment, Reassembly};
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::DatabaseRange;
 use gyre_cluster::transaction::Intent;
@@ -244,9 +245,12 @@ impl Shell for SimShell<'_> {
             (Message::Ship { request, .. }, Some(PlantedBug::ShipmentLost)) if random.chance(100) => {
                 return network.forge_response(queue, random, self.address, to, *request, clock);
             }
-            (Message::Ship { request, bytes }, Some(PlantedBug::ShipmentSplit)) => {
-                for parts in gyre_cluster::shipping::decode_batch(bytes).expect("a sent batch is well-formed")
-                {
+            (Message::Ship { request, bytes }, Some(PlantedBug::ShipmentSplit))
+                if let Ok(fragment) = Fragment::decode(bytes)
+                    && fragment.is_whole_batch() =>
+            {
+                let writes = Reassembly::default().push(&fragment, self.store.spill_space());
+                for parts in writes.expect("a sent batch is well-formed").into_iter().flatten() {
                     let first_key = Message::MergeRows {
                         request: RequestId::NONE,
                         key: parts[0].key(),

@@ -95,13 +95,14 @@ impl Coordinator {
         shell: &mut dyn Shell,
         now: Now,
         tag: Tag,
-        parts: Vec<TransactionPart>,
+        mut parts: Vec<TransactionPart>,
         levels: impl Into<Levels>,
         has_fresh_reads: bool,
         retry_id: Option<RequestId>,
     ) {
         let (mut levels, is_read_only) = (levels.into(), !parts.iter().any(TransactionPart::is_write));
         if parts.iter().any(|part| part.bulk.is_some()) {
+            parts.iter_mut().flat_map(|part| &mut part.bulk).fold(0, |index, bulk| bulk.number_chunks(index));
             // Only an intent makes a bulk write atomic.
             [levels.read, levels.write] =
                 [levels.read, levels.write].map(|level| level.max(Consistency::LocalQuorum));
@@ -221,6 +222,8 @@ pub(crate) struct CommitOp {
     /// changes, so the deadline is extended at most once.
     may_extend_deadline: Option<bool>,
     has_reported_outcome: bool,
+    /// Whether the rows did not fit into the shipping queue of some datacenter.
+    has_shipping_gap: bool,
 }
 
 impl CommitOp {
@@ -262,6 +265,7 @@ impl CommitOp {
             earliest_deadline: MonoMicros::default(),
             may_extend_deadline: None,
             has_reported_outcome: false,
+            has_shipping_gap: false,
         }
     }
 

@@ -19,12 +19,9 @@ pub(super) struct BulkWrites {
 }
 
 impl BulkWrites {
-    /// Numbers the chunks from `chunk_count` on, and adds their number to it.
-    pub(super) fn into_part(self, chunk_count: &mut u32) -> BulkPart {
-        let (first_chunk, oldest) =
-            (*chunk_count, self.rows.first().expect("there is a bulk write").version());
-        *chunk_count += self.rows.iter().map(BulkRows::chunk_count).sum::<u32>();
-        BulkPart { chunks: first_chunk..*chunk_count, oldest_timestamp: oldest.hlc, unstaged: self.rows }
+    pub(super) fn into_part(self) -> BulkPart {
+        let oldest = self.rows.first().expect("there is a bulk write").version();
+        BulkPart::new(oldest.hlc, self.rows.into_iter().map(BulkRows::into_chunks))
     }
 }
 

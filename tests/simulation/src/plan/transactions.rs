@@ -22,7 +22,8 @@ impl RunPlan {
         let allows = |settings: TransactionSettings| {
             settings.quorum_mode == QuorumMode::Strict && !settings.has_latency_bound
         };
-        self.seed % 2 == 1 && self.transactions.is_some_and(allows)
+        (if self.is_active_active() { self.seed % 3 == 1 } else { self.seed % 2 == 1 })
+            && self.transactions.is_some_and(allows)
     }
 
     /// The plan of a run with transactions. Half of these runs combine many faults with STRICT quorums.

@@ -46,6 +46,9 @@ const LEDGERS: [(&str, &str); 4] = [
     ("HINCRBY fields:# owned", "HGET fields:# owned"),
 ];
 
+/// Reads whose replies add up to zero.
+const BULK_AUDIT: [&str; 3] = ["SCARD copy", "SCARD moved", "GET size"];
+
 fn audit(read: &str) -> Vec<String> {
     ["0", "1", "2"].map(|account| read.replace('#', account)).into()
 }
@@ -164,6 +167,18 @@ impl World {
             {
                 (vec![format!("GET shared:{account}")], Effect::ReadsGlobally)
             }
+            // The two copies are bulk writes, which must appear together with the number of their members.
+            18 if self.plan.has_bulk_writes() && wan.datacenter_of(node) == 0 && id.is_multiple_of(4) => {
+                let count = 10 + id % 23;
+                let members: Vec<String> = (0..count).map(|member| format!("{id}:{member}")).collect();
+                let lines = format!(
+                    "DEL source; SADD source {}; COPY source copy REPLACE; RENAME source moved; SET size -{}",
+                    members.join(" "),
+                    2 * count
+                );
+                (lines.split("; ").map(String::from).collect(), Effect::Other)
+            }
+            18 | 19 if self.plan.has_bulk_writes() => (BULK_AUDIT.map(String::from).into(), Effect::Audits),
             _ => (audit(read), Effect::Audits),
         }
     }
@@ -228,6 +243,8 @@ impl World {
             let total = audit(read).iter().map(|line| number(line)).sum::<Result<i64, _>>()?;
             ensure!(total == 0, "the balances of {read} add up to {total}");
         }
+        let excess_count = BULK_AUDIT.into_iter().map(number).sum::<Result<i64, _>>()?;
+        ensure!(excess_count == 0, "the copies have {excess_count} members too many");
         OTHER_WRITES.into_iter().try_for_each(|(_, read)| self.converged_reply(read).map(drop))
     }
 }

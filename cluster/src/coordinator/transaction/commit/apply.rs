@@ -67,7 +67,7 @@ impl RowRequests {
 }
 
 impl CommitOp {
-    fn must_ship(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn must_ship(&self, cx: &Context<'_>) -> bool {
         !self.is_shipped()
             && self.key_progress.first().is_some_and(|progress| cx.must_ship(&progress.replicas))
     }
@@ -75,8 +75,9 @@ impl CommitOp {
     /// Starts the apply phase of a committed transaction.
     pub(super) fn begin_apply(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Applying(cx.now.mono);
-        if self.must_ship(cx) && !self.has_bulk_writes() {
-            cx.ship_transaction(&self.parts);
+        if self.must_ship(cx) {
+            let chunks = self.staging.as_mut().map(|staging| std::mem::take(&mut staging.shipped_chunks));
+            self.has_shipping_gap = !cx.ship_transaction(&self.parts, &chunks.unwrap_or_default());
         }
         let local_node = cx.env.config.node;
         if self.members.is_some()
@@ -261,7 +262,8 @@ impl CommitOp {
     /// only if the rows have been applied by all participants that had prepared when *commit* was proposed. A
     /// participant that still holds the intent may need the records to learn the decision.
     pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
-        if self.must_ship(cx) && self.has_bulk_writes() {
+        if self.has_shipping_gap {
+            // Applying a large write takes long, and anti-entropy must start afterward.
             cx.env.record_shipping_gap(cx.now);
         }
         self.store_missing_hints(cx);

@@ -92,6 +92,7 @@ impl CommitOp {
 
     fn abort(&mut self, outcome: Outcome) -> Action {
         self.phase = Phase::Aborted;
+        self.staging.iter_mut().for_each(|staging| staging.shipped_chunks.clear());
         Action::Background(Some(outcome))
     }
 

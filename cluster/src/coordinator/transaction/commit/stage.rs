@@ -11,7 +11,7 @@ use crate::message::{Message, Reason};
 use crate::node::NodeId;
 use crate::outcome::Failure;
 use crate::ring::bit;
-use crate::transaction::TransactionId;
+use crate::transaction::{BulkPart, TransactionId};
 
 #[derive(Debug, Default)]
 pub(super) struct Staging {
@@ -25,6 +25,8 @@ pub(super) struct Staging {
     pub(super) failed_nodes: BTreeSet<NodeId>,
     /// Whether any of those nodes has too little disk space.
     lacks_space: bool,
+    /// If the transaction must be shipped, the chunks of each of its parts.
+    pub(super) shipped_chunks: Vec<Option<Box<BulkPart>>>,
 }
 
 impl CommitOp {
@@ -41,7 +43,10 @@ impl CommitOp {
                 .map(|(_, node)| node)
                 .filter(|node| progress.participant_index(*node).is_some())
         });
-        self.staging = Some(Box::new(Staging { nodes: nodes.collect(), ..Staging::default() }));
+        let shipped_chunks =
+            self.parts.iter().filter(|_| self.must_ship(cx)).map(|part| part.bulk.clone()).collect();
+        self.staging =
+            Some(Box::new(Staging { nodes: nodes.collect(), shipped_chunks, ..Staging::default() }));
         self.phase = Phase::Staging;
         cx.poll_soon();
         self.advance_staging(cx)
@@ -65,6 +70,9 @@ impl CommitOp {
     /// Sends the next chunk once the previous one has been acknowledged.
     pub(super) fn advance_staging(&mut self, cx: &mut Context<'_>) -> Action {
         let staging = self.staging.as_mut().expect("staging has begun");
+        if let Some(bulk) = staging.shipped_chunks.iter().flatten().next() {
+            cx.env.config.shipping_queue.expect_write(bulk.oldest_timestamp, cx.now);
+        }
         while staging.awaited_nodes.is_empty() {
             cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
             if let Some(progress) =
