@@ -62,7 +62,7 @@ pub use dump::{check_restorable, from_rdb, to_rdb};
 pub use environment::Environment;
 pub use error::{CommandError, CommandResult, Failure};
 pub use execute::execute;
-pub use generic::dump::dump_record;
+pub use generic::dump::{dump_record, is_spillable_argument};
 pub use hash::expiry::delete_expired_fields;
 pub use hash::subkeys::NamedFields;
 pub use key_view::{CommandEnv, End, KeyView, actor, datacenter_of, with_datacenter};
@@ -70,7 +70,7 @@ pub use keyspace::{DynKeyspace, Keyspace, Pair, finish_reply};
 pub use multi_key::{Combiner, KeyPositions, MultiKeyHandler, MultiKeyResult, NewCollection};
 pub use range_reply::{LongReply, QueryReply, RangeReply, has_deferred_part};
 pub use replace::replace_args;
-pub use sort::{SortLookup, SortOptions, SortResult};
+pub use sort::{SortLookup, SortOptions};
 pub use spec::{CommandSpec, Flags, Handler, KeyEnv, KeyFlags, KeyOp, ServerCommand, Traits};
 
 #[cfg(test)]

@@ -4,9 +4,11 @@
 //! snapshot, as fast as the client reads it.
 
 use std::collections::VecDeque;
+use std::iter::Take;
 
 use gyre_protocol::{Reply, Resp, Writer};
 use gyre_storage::{Element, ElementScan};
+use itertools::Itertools;
 
 /// The approximate size of a piece, in bytes. A reply that takes more memory than this is long.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
@@ -89,11 +91,19 @@ impl From<Reply> for LongReply {
 
 impl From<RangeReply> for LongReply {
     fn from(reply: RangeReply) -> LongReply {
-        let mut rest = Some(reply);
-        LongReply::new(move |out, resp| {
-            rest = rest.take().and_then(|rest| rest.write_piece(out, resp));
-            rest.is_none()
-        })
+        let convert = |items: Vec<RangeReply>| items.into_iter().map(LongReply::from).collect();
+        match reply.0 {
+            Shape::Range(range) => {
+                let mut rest = Some(range);
+                LongReply::new(move |out, resp| {
+                    rest = rest.take().and_then(|rest| rest.write_piece(out, resp));
+                    rest.is_none()
+                })
+            }
+            Shape::Whole(reply) => reply.into(),
+            Shape::Array(items) => LongReply::sequence(convert(items), |writer, len| writer.array(len)),
+            Shape::Map(items) => LongReply::sequence(convert(items), |writer, len| writer.map(len / 2)),
+        }
     }
 }
 
@@ -153,15 +163,50 @@ impl RangeFormat {
 /// A reply whose elements have yet to be read. Its methods may read pages, so they must be called within
 /// [`gyre_storage::with_page_reads`].
 #[derive(Clone, Debug)]
-pub struct RangeReply {
-    elements: ElementScan,
+pub struct RangeReply(Shape);
+
+#[derive(Clone, Debug)]
+enum Shape {
+    Range(ElementRange),
+    Whole(Reply),
+    Array(Vec<RangeReply>),
+    /// Keys alternate with their values.
+    Map(Vec<RangeReply>),
+}
+
+#[derive(Clone, Debug)]
+struct ElementRange {
+    elements: Take<ElementScan>,
     format: RangeFormat,
     is_header_written: bool,
 }
 
 impl RangeReply {
     pub(crate) fn new(elements: ElementScan, format: RangeFormat) -> RangeReply {
-        RangeReply { elements, format, is_header_written: false }
+        RangeReply::prefix(elements, usize::MAX, format)
+    }
+
+    /// Lists the first `count` of `elements`.
+    pub(crate) fn prefix(elements: ElementScan, count: usize, format: RangeFormat) -> RangeReply {
+        RangeReply(Shape::Range(ElementRange {
+            elements: elements.take(count),
+            format,
+            is_header_written: false,
+        }))
+    }
+
+    pub(crate) fn array(items: impl Iterator<Item = RangeReply>) -> RangeReply {
+        RangeReply(Shape::Array(items.collect()))
+    }
+
+    /// A map of `fields`, followed by `ranges`.
+    pub(crate) fn map<'k>(
+        fields: impl IntoIterator<Item = (&'k str, Reply)>,
+        ranges: impl IntoIterator<Item = (&'k str, RangeReply)>,
+    ) -> RangeReply {
+        let whole = |reply| RangeReply(Shape::Whole(reply));
+        let pairs = fields.into_iter().map(|(name, value)| (name, whole(value))).chain(ranges);
+        RangeReply(Shape::Map(pairs.flat_map(|(name, value)| [whole(Reply::text(name)), value]).collect()))
     }
 
     /// Whether the reply should be produced in pieces.
@@ -171,6 +216,28 @@ impl RangeReply {
 
     /// Approximately the memory that the whole reply would take. Stops counting beyond `bytes_max`.
     pub(crate) fn memory_bytes(&self, bytes_max: usize) -> usize {
+        match &self.0 {
+            Shape::Range(range) => range.memory_bytes(bytes_max),
+            Shape::Whole(reply) => reply.memory_bytes(),
+            Shape::Array(items) | Shape::Map(items) => {
+                items.iter().fold(0, |bytes, item| bytes + item.memory_bytes(bytes_max.saturating_sub(bytes)))
+            }
+        }
+    }
+
+    /// The whole reply.
+    pub(crate) fn into_reply(self) -> Reply {
+        match self.0 {
+            Shape::Range(range) => range.format.reply(range.elements),
+            Shape::Whole(reply) => reply,
+            Shape::Array(items) => Reply::Array(items.into_iter().map(RangeReply::into_reply).collect()),
+            Shape::Map(items) => Reply::Map(items.into_iter().map(RangeReply::into_reply).tuples().collect()),
+        }
+    }
+}
+
+impl ElementRange {
+    fn memory_bytes(&self, bytes_max: usize) -> usize {
         let (mut bytes, mut elements) =
             (self.elements.len() * size_of::<(Reply, Reply)>(), self.elements.clone());
         while bytes <= bytes_max
@@ -184,13 +251,8 @@ impl RangeReply {
         bytes
     }
 
-    /// The whole reply.
-    pub(crate) fn into_reply(self) -> Reply {
-        self.format.reply(self.elements)
-    }
-
     /// Appends the next piece of the encoded reply to `out`. Returns the rest of the reply, if any.
-    fn write_piece(mut self, out: &mut Vec<u8>, resp: Resp) -> Option<RangeReply> {
+    fn write_piece(mut self, out: &mut Vec<u8>, resp: Resp) -> Option<ElementRange> {
         let bytes_max = out.len() + PIECE_BYTES;
         if !std::mem::replace(&mut self.is_header_written, true) {
             let (writer, len) = (&mut Writer::new(out, resp), self.elements.len());

@@ -2,17 +2,14 @@
 //! commands therefore run in steps, and the caller reads those keys between the steps:
 //!
 //! 1. [`SortOptions::parse`] parses the arguments.
-//! 2. [`SortOptions::lookups`] lists the keys that hold the values to sort by (`BY`). The caller reads those
-//!    keys.
-//! 3. [`SortOptions::run`] sorts the elements and applies `LIMIT`. [`SortResult::lookups`] then lists the
-//!    keys that hold the values to return (`GET`), and the caller reads those keys too.
-//! 4. [`SortResult::values`] yields the values to reply with, or to store at [`SortOptions::destination`].
+//! 2. The caller applies [`SortOptions::weight_option`] to each element, which yields the values to sort by (`BY`).
+//! 3. [`SortOptions::run`] sorts the elements and applies `LIMIT`.
+//! 4. The caller applies the `GET` options to each remaining element.
 
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementKind, ElementScan, Sorter, encode_score};
+use gyre_storage::{Element, ElementKind, ElementScan, Sorter, Version, encode_score};
 
 use crate::args::{self, is_keyword, parse_i64};
 use crate::error::CommandError;
@@ -29,7 +26,7 @@ pub struct SortOptions {
     /// The offset and count of `LIMIT`.
     limit: Option<(i64, i64)>,
     /// The `GET` options, in the order in which they were given.
-    get_options: Vec<GetOption>,
+    pub(crate) get_options: Vec<GetOption>,
     /// The destination key of `STORE`. The key is set to a list of the resulting values, or is deleted if the
     /// result is empty. Missing values are stored as empty strings.
     pub destination: Option<Vec<u8>>,
@@ -52,7 +49,7 @@ enum SortBy {
 
 /// What one `GET` option returns for each element.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum GetOption {
+pub(crate) enum GetOption {
     /// The element itself (`GET #`).
     Element,
     /// Always nil, because the pattern has no `*`.
@@ -63,7 +60,7 @@ enum GetOption {
 
 /// A key name in which `*` stands for the element, optionally followed by `->` and a hash field.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Pattern {
+pub(crate) struct Pattern {
     /// The part of the key name before the `*`.
     key_prefix: Vec<u8>,
     /// The part of the key name after the `*`.
@@ -77,13 +74,6 @@ struct Pattern {
 pub struct SortLookup {
     pub key: Vec<u8>,
     pub field: Option<Vec<u8>>,
-}
-
-/// The sorted elements that remain after `LIMIT` has been applied, and the `GET` options to apply to them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SortResult {
-    pub(crate) elements: Vec<Vec<u8>>,
-    get_options: Vec<GetOption>,
 }
 
 impl SortOptions {
@@ -126,33 +116,18 @@ impl SortOptions {
         Ok(options)
     }
 
-    /// Returns one lookup for each element of `source`. The lookup identifies the value to sort that element
-    /// by. The result is empty unless the command has a `BY` pattern with `*`.
-    pub fn lookups(&self, source: &KeyView) -> Vec<SortLookup> {
-        match (&self.by, kind(source)) {
-            (SortBy::Lookup(pattern), Ok(kind)) => elements(source, kind, 0..usize::MAX)
-                .map(|element| pattern.substitute(text(&element)))
-                .collect(),
-            _ => Vec::new(),
-        }
+    /// The option that yields the *weight* by which an element is sorted, if the order depends on other keys.
+    pub(crate) fn weight_option(&self) -> Option<GetOption> {
+        if let SortBy::Lookup(pattern) = &self.by { Some(GetOption::Lookup(pattern.clone())) } else { None }
     }
 
-    /// The memory that [`SortOptions::lookups`] allocates, in bytes, excluding the values that are looked up.
-    pub fn lookups_bytes(&self, source: &KeyView) -> usize {
-        match (&self.by, kind(source)) {
-            (SortBy::Lookup(pattern), Ok(kind)) => {
-                let element_bytes =
-                    elements(source, kind, 0..usize::MAX).map(|element| text(&element).len()).sum();
-                pattern.lookups_bytes(source.len(kind), element_bytes)
-            }
-            _ => 0,
-        }
-    }
-
-    /// Sorts `source`. The value by which an element is sorted is called its *weight*. `weights` are the
-    /// values that the caller has read for [`SortOptions::lookups`], in the order of those lookups.
-    /// The result consists of list elements.
-    pub fn run(&self, source: &KeyView, weights: &[Option<Vec<u8>>]) -> Result<ElementScan, CommandError> {
+    /// Sorts `source`. With a [weight option](SortOptions::weight_option), `weights` has an [`optional_element`] for each
+    /// of [`all_elements`]. The result consists of list elements.
+    pub(crate) fn run(
+        &self,
+        source: &KeyView,
+        mut weights: ElementScan,
+    ) -> Result<ElementScan, CommandError> {
         let kind = kind(source)?;
         let length = source.len(kind);
         let (offset, count) = self.limit.unwrap_or((0, -1));
@@ -168,9 +143,10 @@ impl SortOptions {
             return Ok(ElementScan::spool(space, range.map(|element| list_element(text(&element)))));
         }
         // The sorted items have their encoded weight as their name.
-        let (mut sorter, mut weights) = (Sorter::new(space, self.order()), weights.iter());
+        let mut sorter = Sorter::new(space, self.order());
         for element in elements(source, kind, 0..usize::MAX) {
-            let weight = self.encode_weight(weights.next().map_or(Some(text(&element)), Option::as_deref))?;
+            let weight =
+                self.encode_weight(weights.next().as_ref().map_or(Some(text(&element)), optional_value))?;
             sorter.push(Element::new(element.id, element.version, &weight, text(&element)));
         }
         Ok(ElementScan::spool(
@@ -201,70 +177,25 @@ impl SortOptions {
         }
     }
 
-    pub(crate) fn has_get_options(&self) -> bool {
-        !self.get_options.is_empty()
-    }
-
-    /// The result for `elements`, to which sorting and `LIMIT` have already been applied.
-    pub(crate) fn with_sorted(&self, elements: ElementScan) -> SortResult {
-        let elements = elements.map(|element| element.value().to_vec()).collect();
-        SortResult { elements, get_options: self.get_options.clone() }
-    }
-
     /// Whether the order depends on other keys.
     pub(crate) fn has_external_weights(&self) -> bool {
         matches!(self.by, SortBy::Lookup(_))
     }
 }
 
-impl SortResult {
-    /// The additional memory that [`SortResult::lookups`] and [`SortResult::values`] allocate because of the
-    /// `GET` options, in bytes, excluding the values that are looked up.
-    pub fn bytes_for_get_options(&self) -> usize {
-        let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
-        let bytes = self.get_options.iter().map(|get_option| match get_option {
-            GetOption::Element => element_bytes,
-            GetOption::Nil => 0,
-            GetOption::Lookup(pattern) => pattern.lookups_bytes(count, element_bytes),
-        });
-        bytes
-            .fold(0, |sum: usize, bytes| sum.saturating_add(bytes).saturating_add(count * size_of::<Reply>()))
-    }
+/// Represents a value that may be missing as a list element.
+pub(crate) fn optional_element(value: Option<&[u8]>) -> Element {
+    value.map_or_else(|| Element::new(list_element(b"").id, Version::ZERO, b"nil", b""), list_element)
+}
 
-    /// The lookups that the caller must perform for the `GET` options.
-    pub fn lookups(&self) -> Vec<SortLookup> {
-        let lookups_for = |element| {
-            self.get_options.iter().filter_map(move |get_option| match get_option {
-                GetOption::Lookup(pattern) => Some(pattern.substitute(element)),
-                GetOption::Element | GetOption::Nil => None,
-            })
-        };
-        self.elements.iter().flat_map(|element| lookups_for(element)).collect()
-    }
+/// The inverse of [`optional_element`].
+pub(crate) fn optional_value(element: &Element) -> Option<&[u8]> {
+    element.name().is_empty().then(|| element.value())
+}
 
-    /// The values to return or store. `looked_up_values` are the values that the caller has read for
-    /// [`SortResult::lookups`], in the order of those lookups.
-    pub fn values(self, looked_up_values: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
-        if self.get_options.is_empty() {
-            return self.elements.into_iter().map(Some).collect();
-        }
-        let mut looked_up_values = looked_up_values.into_iter();
-        let mut values = Vec::new();
-        for element in &self.elements {
-            values.extend(self.get_options.iter().map(|get_option| match get_option {
-                GetOption::Element => Some(element.clone()),
-                GetOption::Nil => None,
-                GetOption::Lookup(_) => looked_up_values.next().flatten(),
-            }));
-        }
-        values
-    }
-
-    /// [`SortResult::values`] as a reply.
-    pub fn into_reply(self, looked_up_values: Vec<Option<Vec<u8>>>) -> Reply {
-        let values = self.values(looked_up_values).into_iter();
-        Reply::Array(values.map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect())
-    }
+/// The elements of `source` before sorting.
+pub(crate) fn all_elements(source: &KeyView) -> Result<ElementScan, CommandError> {
+    Ok(elements(source, kind(source)?, 0..usize::MAX))
 }
 
 impl Pattern {
@@ -284,16 +215,8 @@ impl Pattern {
         })
     }
 
-    /// The number of bytes needed to hold the [`SortLookup`]s for `count` elements whose lengths add up to
-    /// `element_bytes`.
-    fn lookups_bytes(&self, count: usize, element_bytes: usize) -> usize {
-        let pattern_bytes =
-            self.key_prefix.len() + self.key_suffix.len() + self.field.as_ref().map_or(0, Vec::len);
-        count.saturating_mul(size_of::<SortLookup>() + pattern_bytes).saturating_add(element_bytes)
-    }
-
     /// The lookup that results from replacing `*` with `element`.
-    fn substitute(&self, element: &[u8]) -> SortLookup {
+    pub(crate) fn substitute(&self, element: &[u8]) -> SortLookup {
         SortLookup { key: [&self.key_prefix, element, &self.key_suffix].concat(), field: self.field.clone() }
     }
 }
@@ -314,12 +237,14 @@ fn elements(source: &KeyView, kind: ElementKind, indexes: Range<usize>) -> Eleme
 }
 
 /// The string that clients see for `element`.
-fn text(element: &Element) -> &[u8] {
+pub(crate) fn text(element: &Element) -> &[u8] {
     if element.id.kind == ElementKind::List { element.value() } else { element.name() }
 }
 
 #[cfg(test)]
 mod tests {
+    use gyre_protocol::Reply;
+
     use super::*;
     use crate::testing::{Keyspace, format_reply, split_args};
 
@@ -328,20 +253,27 @@ mod tests {
     /// exist.
     fn sort(keys: &Keyspace, line: &str) -> String {
         let args = split_args(line);
-        let read = |lookups: Vec<SortLookup>| {
-            let value = |lookup: SortLookup| {
+        let apply = |option: &GetOption, element: &Element| match option {
+            GetOption::Element => element.clone(),
+            GetOption::Nil => optional_element(None),
+            GetOption::Lookup(pattern) => {
+                let lookup = pattern.substitute(text(element));
                 let name = [lookup.key, lookup.field.unwrap_or_default()].concat();
-                name.strip_prefix(b"w_").filter(|name| *name != b"c").map(<[u8]>::to_vec)
-            };
-            lookups.into_iter().map(value).collect::<Vec<_>>()
+                optional_element(name.strip_prefix(b"w_").filter(|name| *name != b"c"))
+            }
         };
         let source = keys.key_view(args[0]);
-        let sorted = SortOptions::parse(&args[1..], true).and_then(|options| {
-            Ok(options.with_sorted(options.run(&source, &read(options.lookups(&source)))?))
-        });
-        format_reply(sorted.map(|sorted| {
-            let values = read(sorted.lookups());
-            sorted.into_reply(values)
+        format_reply(SortOptions::parse(&args[1..], true).and_then(|options| {
+            let weights =
+                all_elements(&source)?.filter_map(|element| Some(apply(&options.weight_option()?, &element)));
+            let sorted = options.run(&source, Vec::from_iter(weights).into())?;
+            let get_options =
+                if options.get_options.is_empty() { vec![GetOption::Element] } else { options.get_options };
+            let values =
+                sorted.flat_map(|element| get_options.iter().map(move |option| apply(option, &element)));
+            Ok(Reply::Array(
+                values.map(|value| optional_value(&value).map_or(Reply::Null, Reply::bulk)).collect(),
+            ))
         }))
     }
 

@@ -90,6 +90,9 @@ impl Transaction {
             }
         }
         self.flags |= TransactionFlags::of(command);
+        if arguments.spilled_prefix.is_some() {
+            self.flags |= TransactionFlags::CONNECTION;
+        }
         self.argument_bytes += arguments.args().bytes() + ARGUMENT_OVERHEAD_BYTES * arguments.len();
         self.commands.push((command, arguments));
     }

@@ -19,5 +19,5 @@ pub use http::is_http_keyword;
 pub use inline::split_line;
 pub use parser::{Limits, Parsed, Parser, parse_i64};
 pub use reply::Reply;
-pub use request::{Args, ArgsIter, OwnedArgs};
+pub use request::{Args, ArgsIter, OwnedArgs, SpilledPrefix};
 pub use writer::{Resp, Writer};

@@ -164,6 +164,22 @@ impl Parser {
         Args::new(if self.is_inline { &self.inline_command } else { buffer }, &self.spans)
     }
 
+    /// The range that the argument which is arriving will have in the buffer, once its length is known.
+    /// [`Parser::args`] then returns the arguments before it.
+    #[inline]
+    pub fn incomplete_argument(&self) -> Option<std::ops::Range<usize>> {
+        if let Stage::Bulk { length } = self.stage { Some(self.offset..self.offset + length) } else { None }
+    }
+
+    /// Records that the caller has removed `bytes` bytes of the incomplete argument from the buffer.
+    ///
+    /// # Panics
+    /// If there is no such argument, or if it is shorter.
+    pub fn shorten_argument(&mut self, bytes: usize) {
+        let length = self.incomplete_argument().and_then(|argument| argument.len().checked_sub(bytes));
+        self.stage = Stage::Bulk { length: length.expect("the bytes belong to an incomplete argument") };
+    }
+
     /// The heap memory that the parser's buffers use, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.spans.capacity() * size_of::<Span>() + self.inline_command.capacity()

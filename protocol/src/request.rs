@@ -1,7 +1,9 @@
 //! The arguments of one request: either borrowed from the read buffer, or copied out of it.
 
 use std::fmt;
+use std::io::Read;
 use std::iter::FusedIterator;
+use std::sync::Arc;
 
 /// The byte range of one argument within its request.
 ///
@@ -72,7 +74,7 @@ impl<'a> Args<'a> {
         };
         let shift = |span: &Span| Span { start: span.start - first.start, end: span.end - first.start };
         let bytes = self.slice(Span { start: first.start, end: last.end }).to_vec();
-        OwnedArgs { bytes, spans: self.spans.iter().map(shift).collect() }
+        OwnedArgs { bytes, spans: self.spans.iter().map(shift).collect(), spilled_prefix: None }
     }
 
     /// The total size of all arguments, in bytes.
@@ -147,11 +149,24 @@ impl FusedIterator for ArgsIter<'_> {}
 /// let owned: gyre_protocol::OwnedArgs = ["SET", "key", "value"].into_iter().collect();
 /// assert_eq!(owned.args().arg(1), b"key");
 /// ```
-#[derive(Debug, Clone, Default, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct OwnedArgs {
     bytes: Vec<u8>,
     spans: Vec<Span>,
+    /// If set, the command's payload argument has only the bytes after these. The request cannot move to another node.
+    pub spilled_prefix: Option<Arc<dyn SpilledPrefix>>,
 }
+
+/// The first bytes of a long argument, which are not in memory.
+pub trait SpilledPrefix: fmt::Debug + Send + Sync {
+    /// The number of bytes.
+    fn bytes(&self) -> usize;
+
+    /// A reader that starts at the first byte, and may block.
+    fn open(&self) -> Box<dyn Read>;
+}
+
+impl Eq for OwnedArgs {}
 
 impl PartialEq for OwnedArgs {
     fn eq(&self, other: &OwnedArgs) -> bool {
@@ -163,7 +178,7 @@ impl OwnedArgs {
     /// Copies `items`. Unlike `collect`, this allocates the exact capacity up front.
     pub fn from_slices<'a>(items: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         let bytes = Vec::with_capacity(items.clone().map(<[u8]>::len).sum());
-        Self { bytes, spans: Vec::with_capacity(items.len()) }.extended_with(items)
+        Self { bytes, spans: Vec::with_capacity(items.len()), spilled_prefix: None }.extended_with(items)
     }
 
     fn extended_with(mut self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {

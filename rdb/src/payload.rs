@@ -1,6 +1,8 @@
 //! `DUMP` payloads. A payload consists of a type code, a value, a two-byte RDB version, and an eight-byte
 //! checksum of all the preceding bytes.
 
+use std::io::Read;
+
 use crc::{Digest, Table};
 
 use crate::encode::{self, VERSION};
@@ -11,6 +13,8 @@ use crate::{Error, PartSink, Value, stream};
 
 /// The lowest RDB version number that denotes a Valkey format rather than a Redis format.
 const VALKEY_VERSION_MIN: u16 = 80;
+/// The size of the version and the checksum.
+const FOOTER_BYTES: u64 = 10;
 
 /// Encodes `value` as a `DUMP` payload.
 pub fn dump(value: &Value) -> Vec<u8> {
@@ -110,23 +114,38 @@ impl PayloadWriter {
 /// # Errors
 /// [`Error::Checksum`] if `payload` is not a complete, intact `DUMP` payload.
 pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
-    decode(payload, bytes_max, None)
+    let (content, version) = verify_and_split(payload)?;
+    decode(content, version, bytes_max, None)
 }
 
 /// Like [`restore`], but passes most elements of a large collection to `sink`, in order and a few at a time. The
 /// result has the last elements, and the metadata and first entry of a stream.
 ///
-/// `bytes_max` limits the total of all parts.
-pub fn restore_in_parts(payload: &[u8], bytes_max: u64, sink: &mut dyn FnMut(Value)) -> Result<Value, Error> {
-    decode(payload, bytes_max, Some(sink))
+/// `bytes_max` limits the total of all parts. `open` returns a reader for the payload, which has `payload_bytes` bytes.
+/// It is read twice, because its version and checksum are at the end.
+pub fn restore_in_parts<R: Read>(
+    open: impl Fn() -> R,
+    payload_bytes: u64,
+    bytes_max: u64,
+    sink: &mut dyn FnMut(Value),
+) -> Result<Value, Error> {
+    let content_bytes = payload_bytes.checked_sub(FOOTER_BYTES).ok_or(Error::Checksum)?;
+    let mut source = Source::new(open(), 0);
+    source.start_checksum();
+    source.skip(content_bytes)?;
+    let version = u16::from_le_bytes(source.array()?);
+    if source.finish_checksum() != u64::from_le_bytes(source.array()?) {
+        return Err(Error::Checksum);
+    }
+    decode(open().take(content_bytes), version, bytes_max, Some(sink))
 }
 
-fn decode(payload: &[u8], bytes_max: u64, sink: PartSink<'_>) -> Result<Value, Error> {
-    let (content, version) = verify_and_split(payload)?;
-    let (type_code, mut content) = content.split_first().ok_or(Error::Truncated)?;
-    let dialect = if version >= VALKEY_VERSION_MIN { Dialect::Valkey } else { Dialect::Redis };
-    let value = value::read(&mut Source::new(&mut content, bytes_max), *type_code, dialect, sink)??;
-    if content.is_empty() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
+fn decode(content: impl Read, version: u16, bytes_max: u64, sink: PartSink<'_>) -> Result<Value, Error> {
+    let mut source = Source::new(content, bytes_max);
+    let (type_code, dialect) =
+        (source.byte()?, if version >= VALKEY_VERSION_MIN { Dialect::Valkey } else { Dialect::Redis });
+    let value = value::read(&mut source, type_code, dialect, sink)??;
+    if source.byte().is_err() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
 }
 
 /// Verifies a payload's checksum, and splits the payload. Returns the payload's content (the type code

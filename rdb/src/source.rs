@@ -93,6 +93,19 @@ impl<R: Read> Source<R> {
         Ok(bytes)
     }
 
+    /// Reads and discards `count` bytes.
+    pub(crate) fn skip(&mut self, mut count: u64) -> Result<(), Error> {
+        let mut buffer = [0; 4_096];
+        while count > 0 {
+            let length = buffer.len().min(usize::try_from(count).unwrap_or(usize::MAX));
+            let piece = buffer.split_at_mut(length).0;
+            self.input.read_exact(piece)?;
+            self.consume(piece);
+            count -= length as u64;
+        }
+        Ok(())
+    }
+
     pub(crate) fn byte(&mut self) -> Result<u8, Error> {
         self.array().map(|[byte]| byte)
     }

@@ -24,6 +24,7 @@ mod script_state;
 mod settings;
 pub mod shared;
 mod slowlog;
+mod spilled_argument;
 
 // The state of a worker's connections, and the operations on it that run no command.
 mod access;

@@ -8,6 +8,7 @@ mod completion;
 mod input;
 mod operations;
 mod task;
+mod upload;
 
 use std::sync::atomic::Ordering;
 
@@ -101,6 +102,7 @@ impl Session {
                 Ok(Parsed::Empty { consumed }) => buffer.advance(consumed),
                 Ok(Parsed::Incomplete { missing_bytes }) => {
                     self.missing_bytes = missing_bytes;
+                    self.spill_argument(&mut parser, &mut buffer, tick);
                     break;
                 }
                 Err(error) => self.close_with_error(&error),
@@ -330,7 +332,8 @@ impl Session {
         if let Err(text) = multi.add(command, args, tick.config.client_query_buffer_limit) {
             return self.reject_command(command, &Reply::error(text));
         }
-        self.queue.transaction.push(command, args.to_owned());
+        let arguments = self.take_arguments(args);
+        self.queue.transaction.push(command, arguments);
         self.reply_unless_suppressed(|writer| writer.simple("QUEUED"))
     }
 
@@ -485,6 +488,8 @@ impl Session {
             return Dispatch::MustWait;
         }
         let dispatch = self.dispatch(args, tick);
+        // A rejected request has not taken its spilled argument.
+        self.upload.take_if(|_| matches!(dispatch, Dispatch::Handled));
         if is_monitored && matches!(dispatch, Dispatch::Handled) {
             self.send_to_monitors(args, tick.now.mono);
         }

@@ -79,6 +79,8 @@ pub struct SharedState {
     pub sentinel_master: Mutex<Option<gyre_cluster::node::NodeId>>,
     pub readiness: Readiness,
     pub reply_cursors: ReplyCursors,
+    /// Each request with a spilled argument holds a clone.
+    pub upload_permits: Arc<()>,
     /// The keys that running transaction batches have claimed.
     pub key_latches: Arc<KeyLatches>,
     /// The transactions that this node has forwarded, and is waiting for.
@@ -123,6 +125,7 @@ impl SharedState {
             delivery_queues: DeliveryQueues::new(worker_count),
             scripts: Scripts::default(),
             reply_cursors: ReplyCursors::default(),
+            upload_permits: Arc::default(),
             key_latches: Arc::default(),
             awaited_transactions: Arc::default(),
         }

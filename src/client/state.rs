@@ -33,6 +33,7 @@ use crate::client::settings::{MultiQueue, MultiState, SessionSettings};
 use crate::client::shared::SharedState;
 use crate::client::shared::reply_cursors::UncommittedCursor;
 use crate::client::slowlog::ArgumentQueue;
+use crate::client::spilled_argument::Upload;
 use crate::net::SocketSender;
 use crate::worker::Worker;
 use crate::worker::clients::ClientPermit;
@@ -132,6 +133,8 @@ pub struct Session {
     pub(super) parsed_request_bytes: Option<usize>,
     /// A large request that has not started yet. It is split off `buffer` to avoid copying its arguments.
     pub(super) large_request: Option<Bytes>,
+    /// The spilled argument of the next request.
+    pub(super) upload: Option<Box<Upload>>,
     /// What the next request is waiting for, if anything.
     pub(super) waiting_for: Option<WaitingFor>,
     /// The sequence number of the latest `CLIENT TRACKING` or command that changes subscriptions.
@@ -198,6 +201,7 @@ impl Session {
             missing_bytes: 0,
             parsed_request_bytes: None,
             large_request: None,
+            upload: None,
             waiting_for: None,
             last_subscription_change: None,
             has_queued_subscription: None,

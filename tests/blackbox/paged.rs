@@ -340,3 +340,66 @@ fn hash_events_after_a_bulk_write_are_those_of_redis() {
         assert_eq!(subscriber.receive().unwrap().array().pop().unwrap().text(), event);
     }
 }
+
+fn assert_bounded_memory(cluster: &Cluster) {
+    let peaks = Vec::from_iter(cluster.nodes.iter().map(|node| node.peak_memory_bytes() >> 20));
+    assert!(peaks.iter().all(|peak| peak << 20 < RESIDENT_BYTES_MAX), "peaks of {peaks:?} MiB");
+}
+
+#[test]
+fn a_payload_larger_than_the_memory_is_restored_in_bounded_memory() {
+    const LEN: usize = 80_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    fill(&mut client, "RPUSH list", 0..LEN, value);
+    let Reply::Bulk(mut payload) = client.run("DUMP list") else { panic!("no payload") };
+    client.run("MULTI");
+    client.call(&[b"RESTORE", b"copy", b"0", &payload, b"REPLACE"]);
+    assert_eq!(client.run("EXEC").array(), [Reply::ok()]);
+    payload[5_000_000] ^= 1;
+    assert!(client.call(&[b"RESTORE", b"other", b"0", &payload]).error().contains("checksum"));
+    assert_values(client.run("SORT copy BY nosort GET #"), 0..LEN);
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
+fn spilled_payloads_are_restored_through_any_node_and_dropped_with_a_rejected_request() {
+    let cluster = Cluster::start(4);
+    let mut client = cluster.client(0);
+    fill(&mut client, "RPUSH list", 0..1_500, value);
+    client.run("SET small value");
+    let [Reply::Bulk(large), Reply::Bulk(small)] = ["DUMP list", "DUMP small"].map(|line| client.run(line))
+    else {
+        panic!("no payload")
+    };
+    for client in &mut cluster.clients() {
+        assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &large, b"REPLACE"]), Reply::ok());
+        assert_values(client.run("LRANGE copy 0 -1"), 0..1_500);
+    }
+    client.pipeline(&["ACL SETUSER ada on nopass +@all ~own", "AUTH ada any"].map(String::from));
+    assert!(client.call(&[b"RESTORE", b"other", b"0", &large]).error().starts_with("NOPERM"));
+    assert_eq!(client.call(&[b"RESTORE", b"own", b"0", &small]), Reply::ok());
+}
+
+#[test]
+fn all_entries_and_pending_entries_of_a_large_stream_are_listed_in_bounded_memory() {
+    const LEN: usize = 60_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    client.run("XGROUP CREATE s g 0 MKSTREAM");
+    for batch in 0..LEN / 500 {
+        client.pipeline(&Vec::from_iter((1..=500).map(|at| format!("XADD s {batch}-{at} f {}", value(at)))));
+        client.run(&format!("XREADGROUP GROUP g {} STREAMS s >", batch % 2));
+    }
+    let list = |reply: &Reply, name| reply.field(name).unwrap().clone().array();
+    let ids = |items: Vec<Reply>| Vec::from_iter(items.into_iter().map(|item| item.array().remove(0).text()));
+    let info = client.run("XINFO STREAM s FULL COUNT 0");
+    let (all_ids, group) = (ids(list(&info, "entries")), list(&info, "groups").remove(0));
+    assert!(all_ids.len() == LEN && ids(list(&group, "pending")) == all_ids);
+    for name in 0..2 {
+        let own_ids = Vec::from_iter(all_ids.chunks(500).skip(name).step_by(2).flatten().cloned());
+        assert!(ids(list(&list(&group, "consumers")[name], "pending")) == own_ids);
+        assert!(ids(client.run(&format!("XPENDING s g - + {LEN} {name}")).array()) == own_ids);
+    }
+    assert_bounded_memory(&cluster);
+}

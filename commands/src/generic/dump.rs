@@ -1,7 +1,9 @@
 //! `DUMP` and `RESTORE`. They use Redis's serialization format, so keys can be moved between Redis and Gyre
 //! in both directions.
 
-use gyre_protocol::{OwnedArgs, Reply};
+use std::io::{self, Read};
+
+use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_rdb::{Error, Value};
 use gyre_storage::{SpillSpace, UnixMillis, ValueView};
 
@@ -51,6 +53,8 @@ const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 
 /// The type byte with which a `DUMP` payload begins if it holds a string.
 const STRING_TYPE: u8 = 0;
+/// The type byte of JSON documents and Bloom filters, which are decoded as a whole.
+const MODULE_TYPE: u8 = 7;
 /// The memory that a decoded collection may occupy is limited to the size of its payload multiplied by this
 /// factor, plus [`EXPANDED_BYTES_BASE`]. LZF compresses by up to 88 times, and the contents of a listpack count twice.
 const EXPANSION_FACTOR_MAX: usize = 180;
@@ -139,7 +143,7 @@ impl RestoreOptions {
 async fn restore(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let options = RestoreOptions::parse(args.from(4))?;
     let key = args.get(1);
-    if is_large_collection(args.get(3)) && !cx.is_in_transaction() {
+    if is_large_collection(args) && !cx.is_in_transaction() {
         // Avoid decoding the payload twice.
         return Err(CommandError::NeedsOffload);
     }
@@ -192,26 +196,52 @@ async fn parse(
     let ttl = u64::try_from(parse_i64(args.get(2))?).map_err(|_| BAD_TTL)?;
     let base_ms = if options.is_ttl_absolute { 0 } else { cx.now().0 };
     let expiry = (ttl > 0).then(|| UnixMillis(base_ms.saturating_add(ttl)));
-    let (payload, now, bytes_max) = (args.get(3), cx.now(), decoded_bytes_max(cx, args.get(3)));
-    if !is_large_collection(payload) {
-        return Ok((expiry, decode(payload, bytes_max, now, cx.spill_space())?));
+    let (now, bytes_max) = (cx.now(), decoded_bytes_max(cx, args));
+    if !is_large_collection(args) {
+        return Ok((expiry, decode(args, bytes_max, now, cx.spill_space())?));
     }
-    let (payload, space) = (payload.to_vec(), cx.spill_space().clone());
-    Ok((expiry, offload(cx, move || decode(&payload, bytes_max, now, &space)).await?))
+    let (args, space) = (args.clone(), cx.spill_space().clone());
+    Ok((expiry, offload(cx, move || decode(&args, bytes_max, now, &space)).await?))
 }
 
-fn is_large_collection(payload: &[u8]) -> bool {
-    payload.len() > INLINE_PAYLOAD_BYTES_MAX && payload.first() != Some(&STRING_TYPE)
+/// Whether the argument that follows `earlier`, and begins with `start`, may have a [spilled
+/// prefix](OwnedArgs::spilled_prefix). That holds for the payload of a collection in `RESTORE`.
+pub fn is_spillable_argument(earlier: Args<'_>, start: &[u8]) -> bool {
+    earlier.len() == 3
+        && ["restore", "restore-asking"].iter().any(|name| is_keyword(earlier.arg(0), name))
+        && start.first().is_some_and(|code| ![STRING_TYPE, MODULE_TYPE].contains(code))
+}
+
+fn spilled_bytes(args: &OwnedArgs) -> usize {
+    args.spilled_prefix.as_ref().map_or(0, |prefix| prefix.bytes())
+}
+
+fn payload_bytes(args: &OwnedArgs) -> usize {
+    spilled_bytes(args) + args.get(3).len()
+}
+
+fn is_string(args: &OwnedArgs) -> bool {
+    args.spilled_prefix.is_none() && args.get(3).first() == Some(&STRING_TYPE)
+}
+
+fn is_large_collection(args: &OwnedArgs) -> bool {
+    payload_bytes(args) > INLINE_PAYLOAD_BYTES_MAX && !is_string(args)
 }
 
 fn decode(
-    payload: &[u8],
+    args: &OwnedArgs,
     bytes_max: u64,
     now: UnixMillis,
     space: &SpillSpace,
 ) -> Result<Decoded, CommandError> {
     let mut builder = CollectionBuilder::new(space, now);
-    match gyre_rdb::restore_in_parts(payload, bytes_max, &mut |part| drop(builder.add(part))) {
+    let open = || {
+        let prefix = args.spilled_prefix.as_ref().map(|prefix| prefix.open());
+        prefix.unwrap_or_else(|| Box::new(io::empty())).chain(args.get(3))
+    };
+    match gyre_rdb::restore_in_parts(open, payload_bytes(args) as u64, bytes_max, &mut |part| {
+        drop(builder.add(part))
+    }) {
         Err(Error::TooLarge { bytes_max }) => Err(text_error(format!(
             "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
         ))),
@@ -227,16 +257,17 @@ fn decode(
     }
 }
 
-/// The maximum memory that the decoded `payload` may take. The limit is lower for a collection than for a
+/// The maximum memory that the decoded payload may take. The limit is lower for a collection than for a
 /// string, because a small compressed payload can expand to a large collection, and writing a collection
-/// takes several times as much memory as the collection itself.
-fn decoded_bytes_max(cx: &dyn DynKeyspace, payload: &[u8]) -> u64 {
-    if payload.first() == Some(&STRING_TYPE) {
+/// takes several times as much memory as the collection itself. A spilled payload leaves its own size to the collection.
+fn decoded_bytes_max(cx: &dyn DynKeyspace, args: &OwnedArgs) -> u64 {
+    if is_string(args) {
         return cx.string_bytes_max();
     }
     let expanded_bytes_max =
-        payload.len().saturating_mul(EXPANSION_FACTOR_MAX).saturating_add(EXPANDED_BYTES_BASE);
+        payload_bytes(args).saturating_mul(EXPANSION_FACTOR_MAX).saturating_add(EXPANDED_BYTES_BASE);
     cx.string_bytes_max().min(expanded_bytes_max.min(cx.memory_budget().bytes_max() / 2) as u64)
+        + spilled_bytes(args) as u64
 }
 
 #[cfg(test)]

@@ -2,13 +2,15 @@
 //! sorting itself are in `crate::sort`.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 
 use gyre_protocol::{OwnedArgs, Reply};
-use gyre_storage::{ElementKind, ElementScan, ValueView};
+use gyre_storage::{ElementKind, ElementScan, Sorter, SpillSpace, ValueView};
+use itertools::Itertools;
 
 use crate::args::is_keyword;
 use crate::collection::CollectionCommand;
-use crate::environment::read_pages;
+use crate::environment::{offload, read_pages};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::hash::hget;
@@ -17,7 +19,7 @@ use crate::multi_key::{NewCollection, list_element};
 use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 use crate::records::Records;
 use crate::replace::replace;
-use crate::sort::{SortLookup, SortOptions};
+use crate::sort::{GetOption, SortLookup, SortOptions, all_elements, optional_element, optional_value, text};
 use crate::spec::key_spec::{derived_keys, key, key_anywhere_after};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use crate::value::{collection_of, read_collection};
@@ -45,8 +47,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// The maximum number of concurrent lookups. A *lookup* reads a string or a hash field whose name is derived
 /// from the pattern of a `BY` or `GET` option.
 const LOOKUPS_PER_BATCH: usize = 512;
+/// A batch also ends once its elements and key names have this size.
+const BATCH_BYTES: usize = 256 << 10;
+/// With more `GET` options, even a spilled result counts against the memory budget, so that it cannot fill the disk.
+const UNCOUNTED_OPTIONS_MAX: usize = 8;
 
-const FORMAT: RangeFormat = RangeFormat::Array(|element| Reply::bulk(element.value()));
+const FORMAT: RangeFormat =
+    RangeFormat::Array(|element| optional_value(element).map_or(Reply::Null, Reply::bulk));
 
 /// The internal command `gyre.sort key <client|script> option …`: returns the elements after sorting and
 /// `LIMIT`. It can run on the key's primary, so it is used only if the order does not depend on other keys.
@@ -55,7 +62,7 @@ pub(crate) const SORT_ELEMENTS: CollectionCommand = CollectionCommand::internal(
     let (caller, args) = args.split_first().ok_or(CommandError::SYNTAX)?;
     let mut options = SortOptions::parse(args, true)?;
     options.is_for_script = is_keyword(caller, "script");
-    let sort = || Ok(RangeReply::new(options.run(key, &[])?, FORMAT).into_reply());
+    let sort = || Ok(RangeReply::new(options.run(key, Vec::new().into())?, FORMAT).into_reply());
     key.search(sort).unwrap_or(Ok(Reply::Null))
 });
 
@@ -71,20 +78,9 @@ async fn sort(cx: &dyn DynKeyspace, args: &OwnedArgs, may_store: bool) -> Comman
         return Err(text_error(text));
     }
     let (mut elements, is_paged) = sorted_elements(cx, args.get(1), &options, &argv).await?;
-    if options.has_get_options() {
-        let (footprint, reply) = (Footprint::default(), RangeReply::new(elements.clone(), FORMAT));
-        footprint.add_value(cx, read_pages(cx, &[], move |_| Ok(reply.memory_bytes(usize::MAX))).await?)?;
-        let sort_result = options.with_sorted(elements);
-        footprint.add_values(cx, sort_result.bytes_for_get_options())?;
-        let get_option_values = look_up(cx, sort_result.lookups(), &footprint).await?;
-        if options.destination.is_none() {
-            return Ok(sort_result.into_reply(get_option_values));
-        }
-        let values = sort_result.values(get_option_values).into_iter();
-        elements = ElementScan::spool(
-            cx.spill_space(),
-            values.map(|value| list_element(&value.unwrap_or_default())),
-        );
+    if !options.get_options.is_empty() {
+        let missing_value = options.destination.is_some().then_some(&b""[..]);
+        elements = apply_options(cx, (elements, is_paged), &options.get_options, missing_value).await?;
     }
     let Some(destination) = &options.destination else {
         return finish_reply(cx, QueryReply::of(RangeReply::new(elements, FORMAT), is_paged)).await;
@@ -112,10 +108,65 @@ async fn sorted_elements(
     }
     let source =
         if record.is_summary() { read_collection(cx, key).await? } else { collection_of(&record, cx) };
-    let (source, footprint) = (source.offloaded(cx.spill_space()), Footprint::default());
-    footprint.add_values(cx, options.lookups_bytes(&source))?;
-    let (weights, options) = (look_up(cx, options.lookups(&source), &footprint).await?, options.clone());
-    read_pages(cx, &[], move |_| Ok((options.run(&source, &weights)?, source.is_paged()))).await
+    let (source, options) = (source.offloaded(cx.spill_space()), options.clone());
+    let weights = match options.weight_option() {
+        Some(option) => {
+            apply_options(cx, (all_elements(&source)?, source.is_paged()), &[option], None).await?
+        }
+        None => Vec::new().into(),
+    };
+    read_pages(cx, &[], move |_| Ok((options.run(&source, weights.clone())?, source.is_paged()))).await
+}
+
+/// Applies all `options` to each of `elements`, in batches. The results are [optional elements](optional_element), and
+/// are spilled if the elements come from a paged collection.
+async fn apply_options(
+    cx: &dyn DynKeyspace,
+    (elements, is_paged): (ElementScan, bool),
+    options: &[GetOption],
+    missing_value: Option<&[u8]>,
+) -> Result<ElementScan, CommandError> {
+    let space = if is_paged { cx.spill_space().clone() } else { SpillSpace::default() };
+    let is_counted = !is_paged || options.len() > UNCOUNTED_OPTIONS_MAX;
+    let footprint = Footprint::default();
+    if is_counted {
+        footprint.add_values(cx, elements.len().saturating_mul(options.len() * 2 * size_of::<Reply>()))?;
+    }
+    // The sort is stable, so this only collects the results.
+    let mut results = Sorter::new(&space, |_, _| Ordering::Equal);
+    let mut pairs = elements.cartesian_product(options).peekable();
+    while pairs.peek().is_some() {
+        let (mut batch, mut lookups, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while let Some((element, option)) =
+            pairs.next_if(|_| batch.len() < LOOKUPS_PER_BATCH && bytes < BATCH_BYTES)
+        {
+            if let GetOption::Lookup(pattern) = option {
+                let lookup = pattern.substitute(text(&element));
+                bytes += lookup.key.len() + lookup.field.as_ref().map_or(0, Vec::len);
+                lookups.push(lookup);
+            }
+            bytes += text(&element).len();
+            batch.push((element, option));
+        }
+        let batch_footprint = Footprint::default();
+        let footprint = if is_counted { &footprint } else { &batch_footprint };
+        footprint.add_values(cx, bytes)?;
+        let mut values = look_up(cx, &lookups, footprint).await?.into_iter();
+        for (element, option) in batch {
+            results.push(match option {
+                GetOption::Element => list_element(text(&element)),
+                GetOption::Nil => optional_element(missing_value),
+                GetOption::Lookup(_) => {
+                    optional_element(values.next().flatten().as_deref().or(missing_value))
+                }
+            });
+        }
+        if pairs.peek().is_some() {
+            cx.yield_now().await;
+        }
+    }
+    let collect = move || Ok(ElementScan::spool(&space, results.sort([])));
+    if is_paged { offload(cx, collect).await } else { collect() }
 }
 
 /// The first option in `args` that makes SORT read keys other than the key that is being sorted: `GET`, or
@@ -142,34 +193,33 @@ fn option_reading_other_keys(args: &[&[u8]]) -> Option<&'static str> {
 /// Reads the values of `lookups`, and counts their memory in `footprint`.
 async fn look_up(
     cx: &dyn DynKeyspace,
-    lookups: Vec<SortLookup>,
+    lookups: &[SortLookup],
     footprint: &Footprint,
 ) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     let mut values = Vec::with_capacity(lookups.len());
-    for lookups in lookups.chunks(LOOKUPS_PER_BATCH) {
-        let records_footprint = Footprint::default();
-        let keys = Vec::from_iter(lookups.iter().map(|lookup| &lookup.key[..]));
-        let records = Records::read(cx, keys.iter().copied(), &records_footprint).await?;
-        cx.notify_misses(&keys).await;
-        for (SortLookup { key, field }, record) in lookups.iter().zip(records.iter()) {
-            let value = match field {
-                None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
-                Some(_) if record.collection_kind(cx.now()) != Some(ElementKind::Hash) => None,
-                // The hash is large and was read without its fields, so fetch only this one.
-                Some(field) if record.is_summary() => {
-                    match cx.query(CollectionCommand::internal("hget", hget), key, &[field]).await? {
-                        Reply::Bulk(value) => Some(value),
-                        _ => None,
-                    }
+
+    let records_footprint = Footprint::default();
+    let keys = Vec::from_iter(lookups.iter().map(|lookup| &lookup.key[..]));
+    let records = Records::read(cx, keys.iter().copied(), &records_footprint).await?;
+    cx.notify_misses(&keys).await;
+    for (SortLookup { key, field }, record) in lookups.iter().zip(records.iter()) {
+        let value = match field {
+            None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
+            Some(_) if record.collection_kind(cx.now()) != Some(ElementKind::Hash) => None,
+            // The hash is large and was read without its fields, so fetch only this one.
+            Some(field) if record.is_summary() => {
+                match cx.query(CollectionCommand::internal("hget", hget), key, &[field]).await? {
+                    Reply::Bulk(value) => Some(value),
+                    _ => None,
                 }
-                Some(field) => {
-                    let fields = crate::operation::key_view(record, cx.now(), 0);
-                    fields.field(field).map(|field| field.value().to_vec())
-                }
-            };
-            footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;
-            values.push(value);
-        }
+            }
+            Some(field) => {
+                let fields = crate::operation::key_view(record, cx.now(), 0);
+                fields.field(field).map(|field| field.value().to_vec())
+            }
+        };
+        footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;
+        values.push(value);
     }
     Ok(values)
 }

@@ -14,6 +14,8 @@ use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 const SEARCHED_LEAVES_MAX: usize = 4_096;
 /// The same limit for a scan that keeps its elements, because an event loop cannot spill them to disk.
 const BUFFERED_LEAVES_MAX: usize = 64;
+/// The limit on the elements of a paged collection that an event loop looks up for one reply.
+const INLINE_LOOKUPS_MAX: usize = 1_024;
 
 impl KeyView {
     /// Lifts the limits that protect an event loop, and lets the command keep intermediate results in `space`.
@@ -128,6 +130,19 @@ impl KeyView {
         self.compute_reply(|key| {
             Ok(QueryReply::of(RangeReply::new(elements, format), key.defers_long_reply && key.is_paged()))
         })
+    }
+
+    /// Returns the reply that `build` creates from `lookup_count` lookups. An event loop declines too many of them.
+    pub(crate) fn reply_from_lookups(
+        &mut self,
+        lookup_count: usize,
+        build: impl FnOnce(&KeyView) -> RangeReply,
+    ) -> CommandResult {
+        let may_defer = self.defers_long_reply && self.is_paged();
+        if may_defer && self.spill_space.is_none() && lookup_count > INLINE_LOOKUPS_MAX {
+            return Err(CommandError::LongReply);
+        }
+        self.compute_reply(|key| Ok(QueryReply::of(build(key), may_defer)))
     }
 
     /// Runs `compute`, which may scan many elements, and spool them to [`KeyView::spill_space`].

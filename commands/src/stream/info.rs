@@ -1,16 +1,18 @@
 //! `XINFO` subcommands. In each handler, `args` begins with the key's name.
 
 use gyre_protocol::Reply;
-use gyre_storage::ElementKind;
+use gyre_storage::{ElementKind, ElementScan};
 
 use super::entry::{first_id, to_reply};
 use super::group::no_group_error;
 use super::id::Id;
-use super::state::{Consumer, Group, StreamHeader, stream_exists};
+use super::pending_scan::{WITH_CONSUMER, WITHOUT_CONSUMER, reply_item, scan_pending};
+use super::state::{Consumer, Group, KIND, StreamHeader, stream_exists};
 use super::{NO_SUCH_KEY, trim};
 use crate::args::{is_keyword, number, parse_i64};
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
+use crate::range_reply::{RangeFormat, RangeReply};
 use crate::spec::key_spec::keys;
 use crate::spec::{self, CommandSpec, Handler, Lookups};
 
@@ -166,62 +168,61 @@ fn stream(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     ];
     fields.extend(super::idempotence::info(key));
     if let Some(count) = full_entries_max {
-        let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
-        fields.push(("entries", Reply::Array(entries.collect())));
-        let groups = groups.iter().map(|group| describe_group(key, group, &stats, count));
-        fields.push(("groups", Reply::Array(groups.collect())));
-    } else {
-        let entry_reply_at = |index: Option<usize>| {
-            index
-                .and_then(|index| key.iter(ElementKind::StreamEntry, index).next())
-                .map_or(Reply::Null, to_reply)
-        };
-        fields.push(("groups", Reply::count(groups.len())));
-        fields.push(("first-entry", entry_reply_at(Some(0))));
-        fields.push(("last-entry", entry_reply_at(key.len(ElementKind::StreamEntry).checked_sub(1))));
+        return key.reply_from_lookups(count.min(key.len(KIND)), |key| {
+            let entries =
+                RangeReply::new(key.scan(ElementKind::StreamEntry, 0..count), RangeFormat::Array(to_reply));
+            let groups =
+                RangeReply::array(groups.iter().map(|group| describe_group(key, group, &stats, count)));
+            RangeReply::map(fields, [("entries", entries), ("groups", groups)])
+        });
     }
+    let entry_reply_at = |index: Option<usize>| {
+        index.and_then(|index| key.iter(ElementKind::StreamEntry, index).next()).map_or(Reply::Null, to_reply)
+    };
+    fields.push(("groups", Reply::count(groups.len())));
+    fields.push(("first-entry", entry_reply_at(Some(0))));
+    fields.push(("last-entry", entry_reply_at(key.len(ElementKind::StreamEntry).checked_sub(1))));
     Ok(Reply::map(fields))
 }
 
 /// Describes a group for `XINFO STREAM … FULL`, listing up to `count` of the group's pending entries, and up
 /// to `count` of each consumer's.
-fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> Reply {
-    let pending_counts = group.pending_counts(key);
-    let group_entries = group.all_pending(key, Id::ZERO).take(count).map(|pending| {
-        let consumer = Reply::bulk(pending.consumer.as_slice());
-        Reply::Array(vec![
-            id_reply(pending.id),
-            consumer,
-            number(pending.delivered_ms),
-            number(pending.delivery_count),
-        ])
+fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> RangeReply {
+    let (pending_counts, consumers) = (group.pending_counts(key), group.consumers(key));
+    // The lists of the consumers and that of the group share one spill file.
+    let owners = consumers.iter().map(|consumer| Some(&consumer.name[..])).chain([None]);
+    let mut lengths = vec![0; consumers.len() + 1];
+    let items = owners.zip(&mut lengths).flat_map(|(owner, length)| {
+        scan_pending(key, group, owner, Id::ZERO).take(count).inspect(|_| *length += 1)
     });
-    let consumers = group.consumers(key).into_iter().map(|consumer| {
-        let consumer_entries = group.pending_of(key, &consumer.name, Id::ZERO).take(count).map(|pending| {
-            Reply::Array(vec![
-                id_reply(pending.id),
-                number(pending.delivered_ms),
-                number(pending.delivery_count),
-            ])
-        });
-        Reply::map([
-            ("name", Reply::bulk(consumer.name.as_slice())),
-            ("seen-time", number(consumer.seen_ms)),
-            ("active-time", consumer.active_ms.map_or(Reply::Integer(-1), number)),
-            ("pel-count", Reply::count(pending_counts.get(&consumer.name[..]).copied().unwrap_or(0))),
-            ("pending", Reply::Array(consumer_entries.collect())),
-        ])
-    });
-    Reply::map([
-        ("name", Reply::bulk(group.name.as_slice())),
-        ("last-delivered-id", id_reply(group.last_delivered_id)),
-        ("entries-read", group.entries_read.map_or(Reply::Null, number)),
-        ("lag", stats.lag(group)),
-        ("pel-count", Reply::count(pending_counts.values().sum())),
-        ("nacked-count", Reply::count(group.released_count(key))),
-        ("pending", Reply::Array(group_entries.collect())),
-        ("consumers", Reply::Array(consumers.collect())),
-    ])
+    let mut items = ElementScan::spool(
+        &key.spill_space(),
+        items.map(|pending| reply_item(&pending, Some(pending.delivered_ms))),
+    );
+    let consumers = RangeReply::array(consumers.iter().zip(lengths).map(|(consumer, length)| {
+        let pending = RangeReply::prefix(items.clone(), length, WITHOUT_CONSUMER);
+        items.by_ref().take(length).for_each(drop);
+        RangeReply::map(
+            [
+                ("name", Reply::bulk(consumer.name.as_slice())),
+                ("seen-time", number(consumer.seen_ms)),
+                ("active-time", consumer.active_ms.map_or(Reply::Integer(-1), number)),
+                ("pel-count", Reply::count(pending_counts.get(&consumer.name[..]).copied().unwrap_or(0))),
+            ],
+            [("pending", pending)],
+        )
+    }));
+    RangeReply::map(
+        [
+            ("name", Reply::bulk(group.name.as_slice())),
+            ("last-delivered-id", id_reply(group.last_delivered_id)),
+            ("entries-read", group.entries_read.map_or(Reply::Null, number)),
+            ("lag", stats.lag(group)),
+            ("pel-count", Reply::count(pending_counts.values().sum())),
+            ("nacked-count", Reply::count(group.released_count(key))),
+        ],
+        [("pending", RangeReply::new(items, WITH_CONSUMER)), ("consumers", consumers)],
+    )
 }
 
 /// `XINFO GROUPS key`.

@@ -24,6 +24,7 @@ pub(crate) mod info;
 pub(crate) mod multi_key;
 pub(crate) mod pending;
 mod pending_list;
+mod pending_scan;
 mod read;
 mod skipped;
 mod state;

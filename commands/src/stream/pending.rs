@@ -2,19 +2,21 @@
 //! `XCLAIM`, `XAUTOCLAIM`.
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, parse_integer};
+use gyre_storage::{Element, ElementScan, parse_integer};
 
 use super::display_name;
 use super::entry::{element_id, fields_and_values, to_reply};
 use super::id::Id;
 use super::pending_list::PendingEntry;
+use super::pending_scan::{WITH_CONSUMER, reply_item, scan_pending};
 use super::state::{Consumer, Group, KIND};
-use crate::args::{is_keyword, number, parse_at_least, parse_i64};
+use crate::args::{is_keyword, parse_at_least, parse_i64};
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::key_view::KeyView;
 use crate::limits::{
     check_group_or_consumer_name, check_pending_name_bytes, check_repetitions, pending_entries_max,
 };
+use crate::range_reply::RangeReply;
 use crate::spec::key_spec::key;
 use crate::spec::{self, CommandSpec, Handler, Lookups, Traits};
 
@@ -82,23 +84,17 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         return Ok(summary(key, &find(key, key_name, group)?));
     };
     let group = find(key, key_name, group)?;
-    let candidates: Box<dyn Iterator<Item = PendingEntry>> = match consumer {
-        Some(consumer) => Box::new(group.pending_of(key, consumer, start)),
-        None => Box::new(group.all_pending(key, start)),
-    };
-    let is_idle = |pending: &PendingEntry| {
-        pending.is_released() || pending.idle_ms(key) >= u64::try_from(min_idle_ms).unwrap_or(0)
-    };
-    let entries =
-        candidates.take_while(|pending| pending.id <= end).filter(is_idle).take(count).map(|pending| {
-            Reply::Array(vec![
-                Reply::Bulk(pending.id.text()),
-                Reply::bulk(pending.consumer.as_slice()),
-                if pending.is_released() { Reply::Integer(-1) } else { number(pending.idle_ms(key)) },
-                number(pending.delivery_count),
-            ])
-        });
-    Ok(Reply::Array(entries.collect()))
+    let min_idle_ms = u64::try_from(min_idle_ms).unwrap_or(0);
+
+    key.reply_from_lookups(count.min(key.len(KIND)), |key| {
+        let items = scan_pending(key, &group, consumer, start)
+            .take_while(|pending| pending.id <= end)
+            .filter_map(|pending| {
+                let idle_ms = (!pending.is_released()).then(|| pending.idle_ms(key));
+                idle_ms.is_none_or(|ms| ms >= min_idle_ms).then(|| reply_item(&pending, idle_ms))
+            });
+        RangeReply::new(ElementScan::spool(&key.spill_space(), items.take(count)), WITH_CONSUMER)
+    })
 }
 
 /// The arguments of `XPENDING` that select pending entries.

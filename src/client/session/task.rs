@@ -64,7 +64,7 @@ impl Session {
         let transaction = if command.is(ServerCommand::Exec) {
             self.end_multi().expect("the plan has checked that MULTI is open").1
         } else {
-            Transaction::of(command, args.to_owned())
+            Transaction::of(command, self.take_arguments(args))
         };
         if self.open_request.is_none() {
             self.open_request = Some(OpenRequest {
@@ -175,7 +175,7 @@ impl Session {
             ..CommandContext::new(tick.worker, self, is_reply_cached)
         };
         let cx = if command.collection_command().is_some() { cx.replying_to(self, sequence) } else { cx };
-        let (arguments, permit) = (args.to_owned(), Rc::clone(&self.permit));
+        let (arguments, permit) = (self.take_arguments(args), Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
             let reply = if command.flags.contains(Flags::BLOCKING) {
                 // A blocking command starts a transaction for each attempt that needs one.

@@ -72,8 +72,12 @@ impl LargeCollection {
                 (pipeline, bytes) = (redis::pipe(), 0);
             }
         };
-        let Ok(last_part) = gyre_rdb::restore_in_parts(&self.payload, u64::MAX, &mut |part| add(part, false))
-        else {
+        let Ok(last_part) = gyre_rdb::restore_in_parts(
+            || &self.payload[..],
+            self.payload.len() as u64,
+            u64::MAX,
+            &mut |part| add(part, false),
+        ) else {
             return Ok(false);
         };
         add(last_part, true);
