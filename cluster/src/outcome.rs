@@ -67,6 +67,8 @@ pub enum Outcome {
 /// The state of a key on one replica, as `GYRE REPLICAS` reports it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplicaState {
+    /// A paged collection on a peer: its record without the elements, and the digest of the whole record.
+    Paged { head: Record, digest: u64 },
     /// The replica's record of the key.
     Record(Record),
     /// The replica is down or did not reply in time.

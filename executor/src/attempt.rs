@@ -343,7 +343,7 @@ impl<S: Default> Attempt<S> {
     /// accessed.
     fn try_read_locally(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> bool {
         if !self.is_interrupted() && self.write_set.borrow().get(key).is_none() {
-            if self.read_source != ReadSource::OneReplica || !host.inspect(|core| core.is_replica_of(key)) {
+            if self.read_source != ReadSource::OneReplica || !host.inspect(|core| core.reads_locally(key)) {
                 return false;
             }
             let Ok(Some(record)) = host.store().try_read(key.with_projection(Projection::Whole)) else {
@@ -366,7 +366,7 @@ impl<S: Default> Attempt<S> {
         if self.is_interrupted() {
             return;
         }
-        let is_local = host.inspect(|core| core.is_replica_of(key));
+        let is_local = host.inspect(|core| core.reads_locally(key));
         let key = with_read_projection(key, is_local);
         if self.read_source == ReadSource::AllReplicas {
             // This read serves only to trigger read repair. It fails if a replica is down, which is harmless:

@@ -64,7 +64,7 @@ pub async fn send_reply(cx: &CommandContext, position: ReplyPosition, query: Que
     let (key, level) = (KeyRef::new(cx.db(), query.key), cx.levels().read_level());
     let primary = cx
         .worker()
-        .inspect(|core| core.primary_of(key, level.quorum_mode).filter(|_| !core.is_replica_of(key)));
+        .inspect(|core| core.primary_of(key, level.quorum_mode).filter(|_| !core.reads_locally(key)));
     let replica = primary.unwrap_or(cx.node().id);
     let open = async |is_resp3| {
         let options = [key.db, level.to_byte(), is_resp3];

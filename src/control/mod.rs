@@ -294,6 +294,9 @@ impl ControlShell {
                     worker.step(|tick| tick.core.set_disk_full(peer, !has_free_space));
                 });
             }
+            ControlEffect::Completeness { member, is_incomplete } => node.on_every_worker(move |worker| {
+                worker.step(|tick| tick.core.set_incomplete(member, is_incomplete));
+            }),
             ControlEffect::OrphansDeleted => {
                 spawn_local(reclaim_foreign_slots(Arc::clone(node)));
             }

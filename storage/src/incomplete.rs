@@ -46,6 +46,10 @@ impl IncompleteSlots {
         Ok(incomplete_slots)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.is_nonempty.load(Ordering::Acquire)
+    }
+
     /// Fails if any of `slots` is incomplete. Call this method after reading the slots' rows, not before.
     /// When a corrupt store is *salvaged* (replaced by a copy of its readable rows), the affected slots are
     /// declared incomplete before the switch to that copy. So a check after the read catches every read that

@@ -403,3 +403,37 @@ fn all_entries_and_pending_entries_of_a_large_stream_are_listed_in_bounded_memor
     }
     assert_bounded_memory(&cluster);
 }
+
+#[test]
+fn no_command_fetches_a_large_collection_while_its_primary_rebuilds_or_most_replicas_are_down() {
+    const LEN: usize = 30_000;
+    let mut cluster = Cluster::start_with(4, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    client.run("CONSISTENCY ALL");
+    fill(&mut client, "RPUSH list", 0..LEN, |number| value(number).repeat(2));
+    let report = client.run("GYRE REPLICAS list");
+    assert_eq!(report.field("agree"), Some(&Reply::Integer(1)));
+    let [wiped, down, intact] = [0, 1, 2].map(|rank| {
+        let address =
+            report.field("replicas").unwrap().clone().array()[rank].field("address").unwrap().clone().text();
+        cluster.nodes.iter().position(|node| node.address().to_string() == address).unwrap()
+    });
+    cluster.nodes[wiped].kill();
+    cluster.nodes[wiped].lose_disk();
+    cluster.nodes[wiped].restart();
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| eventually_equals("the node has returned", &0, || node.down_count()));
+    for (index, client) in cluster.clients().iter_mut().enumerate() {
+        eventually_equals("the node serves", &Reply::Integer(1), || client.run("EXISTS list"));
+        assert_eq!(client.run("LPOP list").text(), value(index).repeat(2));
+        assert_eq!(client.run("LRANGE list 1 500").array().len(), 500);
+        assert_eq!(client.run("RPOPLPUSH list other").text(), value(LEN - 1 - index).repeat(2));
+    }
+    assert_bounded_memory(&cluster);
+    [wiped, down].into_iter().for_each(|node| cluster.nodes[node].kill());
+    eventually_equals("the loss is noticed", &2, || cluster.nodes[intact].down_count());
+    assert!(cluster.client(intact).run("LLEN list").error().starts_with("UNAVAILABLE"));
+    assert!(cluster.nodes[intact].peak_memory_bytes() < RESIDENT_BYTES_MAX);
+}

@@ -220,6 +220,8 @@ pub enum ControlEffect {
     },
     /// Notify every coordinator whether the peer has free disk space.
     PeerDiskSpace { peer: NodeId, has_free_space: bool },
+    /// Notify every coordinator whether `member`, which may be this node, is rebuilding lost data.
+    Completeness { member: NodeId, is_incomplete: bool },
     /// The slots that this node has given away were deleted. A compaction would free their space.
     OrphansDeleted,
     /// The cluster has refused to admit this node.

@@ -109,6 +109,7 @@ pub struct Control {
     peers: BTreeMap<NodeId, PeerAvailability>,
     /// The health of the store, and whether this node is shutting down, as last announced to peers.
     announced_state: (StoreHealth, bool),
+    is_announced_incomplete: bool,
     hints: HintedHandoff,
     /// The nodes for which this node holds hints, as last announced to peers.
     hint_targets: HintTargetSet,
@@ -188,6 +189,7 @@ impl Control {
             peer_views: Vec::new(),
             peers: BTreeMap::new(),
             announced_state: (StoreHealth::of(&store), false),
+            is_announced_incomplete: false,
             hints: HintedHandoff::new(replay_config, Arc::clone(&ring), now),
             hint_targets: HintTargetSet::default(),
             // Anti-entropy needs an ID for this run of the process, to detect a restart during a session. The

@@ -107,6 +107,11 @@ impl Control {
     /// Notifies peers immediately when this node starts to shut down, or when the health of its store
     /// changes.
     pub(super) fn announce_state_changes(&mut self, context: &ControlContext) {
+        let is_incomplete = self.store.has_incomplete_slots();
+        if std::mem::replace(&mut self.is_announced_incomplete, is_incomplete) != is_incomplete {
+            self.effects.push(ControlEffect::Completeness { member: self.options.node, is_incomplete });
+            self.announce_node_state(context);
+        }
         let state = (StoreHealth::of(&self.store), context.is_stopping);
         if std::mem::replace(&mut self.announced_state, state) == state {
             return;
@@ -198,6 +203,9 @@ impl Control {
                     self.effects.push(ControlEffect::PeerDiskSpace { peer, has_free_space });
                     self.on_peer_changed(context, peer);
                 }
+                GossipEffect::CompletenessChanged { peer, is_incomplete } => {
+                    self.effects.push(ControlEffect::Completeness { member: peer, is_incomplete });
+                }
                 GossipEffect::HintTargetsChanged { peer, hint_targets } => {
                     self.effects.push(ControlEffect::HintTargets { holder: peer, hint_targets });
                 }
@@ -225,7 +233,7 @@ impl Control {
         Some(NodeState {
             is_stopping: context.is_stopping,
             store_health: StoreHealth::of(&self.store),
-            is_incomplete: self.store.corruption_stats().incomplete_slots > 0,
+            is_incomplete: self.store.has_incomplete_slots(),
             topology_fingerprint: TopologyFingerprint::default(),
             oldest_hint_at: oldest_hint.map(gyre_storage::UnixMillis),
             hint_targets: self.hint_targets.clone(),

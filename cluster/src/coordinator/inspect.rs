@@ -1,14 +1,16 @@
 //! `GYRE REPLICAS`: shows an operator each replica's record of a key, without writing anything, not even a
 //! read repair.
 
-use gyre_storage::KeyRef;
+use std::collections::BTreeMap;
+
+use gyre_storage::{KeyRef, Projection};
 
 use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::shell::{ReadMode, Shell, Tag};
 use crate::level::{Consistency, QuorumMode, Scope};
-use crate::message::Message;
+use crate::message::{DigestScope, Message, Reason};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome, ReplicaState};
 use crate::time::Now;
@@ -25,6 +27,8 @@ impl Coordinator {
 pub(crate) struct InspectOp {
     /// Each replica's state; `None` while its reply is outstanding.
     states: Vec<(NodeId, Option<ReplicaState>)>,
+    /// The digests of the replicas on which the key is paged.
+    digests: BTreeMap<NodeId, u64>,
 }
 
 impl InspectOp {
@@ -50,7 +54,10 @@ impl Operation for InspectOp {
         for (index, node) in replicas.iter() {
             let state = if cx.is_self(node) {
                 cx.read_local(0, ReadMode::Record, level).map(ReplicaState::Record)
-            } else if cx.send(node, &Message::Read { request, level, key }) {
+            } else if cx.send(
+                node,
+                &Message::Read { request, level, key: key.with_projection(Projection::WholeUnlessPaged) },
+            ) {
                 None
             } else {
                 Some(ReplicaState::Unresponsive)
@@ -60,13 +67,26 @@ impl Operation for InspectOp {
         self.advance()
     }
 
-    fn on_response(&mut self, _: &mut Context<'_>, response: Response) -> Action {
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let replica = self.states.iter_mut().find(|(replica, _)| *replica == response.from);
         if let Some((_, state @ None)) = replica {
-            *state = Some(match response.body {
-                ResponseBody::Found(record) => ReplicaState::Record(record),
-                _ => ReplicaState::Unresponsive,
-            });
+            let (request, level, key) = (cx.op.request(0), Consistency::One.into(), cx.key);
+            let mut ask = |message| (!cx.send(response.from, &message)).then_some(ReplicaState::Unresponsive);
+            *state = match response.body {
+                // A paged collection may not fit in memory, so request its digest, and then its other rows.
+                ResponseBody::Failed(Reason::LargeCollection) => {
+                    ask(Message::Digest { request, level, scope: DigestScope::Contents, key })
+                }
+                ResponseBody::DigestReply(digest) => {
+                    self.digests.insert(response.from, digest);
+                    ask(Message::Read { request, level, key: key.with_projection(Projection::NO_ELEMENTS) })
+                }
+                ResponseBody::Found(head) if let Some(&digest) = self.digests.get(&response.from) => {
+                    Some(ReplicaState::Paged { head, digest })
+                }
+                ResponseBody::Found(record) => Some(ReplicaState::Record(record)),
+                _ => Some(ReplicaState::Unresponsive),
+            };
         }
         self.advance()
     }

@@ -75,6 +75,8 @@ pub(crate) struct Peers {
     pub(crate) live: Vec<NodeId>,
     /// Peers whose disks are full, whether alive or not.
     disk_full: Vec<NodeId>,
+    /// The members that are rebuilding lost data, which may include this node.
+    pub(crate) incomplete: Vec<NodeId>,
     /// Whether every ring member is alive and accepts writes. In this common case, an operation need not look
     /// up the state of each replica.
     pub(crate) are_all_writable: bool,
@@ -259,6 +261,12 @@ impl Coordinator {
     pub fn set_disk_full(&mut self, peer: NodeId, is_full: bool) {
         insert_or_remove(&mut self.env.peers.disk_full, peer, is_full);
         self.env.update_live();
+    }
+
+    /// Sets whether `member`, which may be this node, is rebuilding lost data. Other replicas are then preferred as
+    /// primaries, because `member` would have to fetch the whole record for each command.
+    pub fn set_incomplete(&mut self, member: NodeId, is_incomplete: bool) {
+        insert_or_remove(&mut self.env.peers.incomplete, member, is_incomplete);
     }
 
     /// Sets the state of the local store. With a failed or full store, this node still coordinates requests,

@@ -402,6 +402,9 @@ impl ReadRound {
             if self.can_narrow && self.has_large_collection(cx) {
                 return Some(Err(Failure::LargeCollection));
             }
+            if let Some(failure) = self.oversized_repair_error(cx) {
+                return Some(Err(failure));
+            }
             if self.retry_digests(cx) {
                 return None;
             }

@@ -37,6 +37,8 @@ pub(crate) struct Replicas {
     fallbacks: u16,
     /// Positions whose owner is absent only because its disk is full.
     disk_full_owners: u16,
+    /// Positions whose owner is rebuilding lost data.
+    incomplete: u16,
     /// For a read: positions whose owner is *stale*, which means that it is back after being down and may
     /// still lack rows ([`super::hint_holders`]).
     stale: u16,
@@ -65,6 +67,7 @@ impl Replicas {
             absent,
             fallbacks,
             disk_full_owners,
+            incomplete: 0,
             stale,
             hint_holders,
             quorum_masks,
@@ -217,7 +220,13 @@ impl Replicas {
     /// The contacts believed to be alive, in the order in which they are tried as primary.
     pub(crate) fn primary_candidates(self) -> impl Iterator<Item = NodeId> {
         let alive = self.sort_by_preference(0..self.len()).filter(move |&index| self.has_live_contact(index));
-        alive.map(move |index| self.contact(index))
+        let preferred = if self.incomplete == 0 {
+            u16::MAX
+        } else {
+            self.quorum_masks.old & self.live_owners() & !self.incomplete
+        };
+        let select = |mask: u16| alive.clone().filter(move |&index| mask & bit(index) != 0);
+        select(preferred).chain(select(!preferred)).map(move |index| self.contact(index))
     }
 
     /// Whether any owner is absent.
@@ -422,6 +431,9 @@ impl CoordinatorState {
         let list = ring.replicas(slot);
         let mut replicas = Replicas::of(list, ring.owner_masks(slot));
         replicas.datacenters = ring.labels(list);
+        for &member in &self.peers.incomplete {
+            replicas.incomplete |= replicas.index_of(member).map_or(0, bit);
+        }
         if !self.peers.are_all_writable || replicas.is_global() {
             for (index, node) in replicas.iter().filter(|&(_, node)| !self.accepts_writes(node)) {
                 // If a node is alive but accepts no writes, its disk is full.

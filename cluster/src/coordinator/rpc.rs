@@ -59,7 +59,7 @@ impl Coordinator {
     /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
     /// replica is alive and no fallback can be used, for example because `quorum_mode` is strict.
     pub fn primary_of(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Option<NodeId> {
-        if self.env.peers.are_all_writable {
+        if self.env.peers.are_all_writable && self.env.peers.incomplete.is_empty() {
             return self.replicas_of(key).first().copied();
         }
         self.env.replicas(key, Scope::Local, quorum_mode).primary_candidates().next()
@@ -78,6 +78,14 @@ impl Coordinator {
     /// Whether this node is one of the [replicas](Coordinator::replicas_of) of `key`.
     pub fn is_replica_of(&self, key: KeyRef<'_>) -> bool {
         self.replicas_of(key).contains(&self.node())
+    }
+
+    /// Whether this node should read a large collection at `key` itself, instead of asking the key's primary.
+    pub fn reads_locally(&self, key: KeyRef<'_>) -> bool {
+        let is_usable =
+            || !self.env.peers.incomplete.contains(&self.node()) && self.env.is_alive(self.node());
+        self.is_replica_of(key)
+            && (is_usable() || self.primary_of(key, QuorumMode::Strict) == Some(self.node()))
     }
 
     /// Assigns a version that is later than `previous`, for a row of a transaction.

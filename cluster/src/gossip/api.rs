@@ -70,6 +70,8 @@ pub enum GossipEffect {
     Down { peer: NodeId, cause: DownCause },
     /// The peer's disk has become full, or has free space again. The peer stays up either way.
     DiskSpaceChanged { peer: NodeId, has_free_space: bool },
+    /// The peer has begun or finished to rebuild lost data.
+    CompletenessChanged { peer: NodeId, is_incomplete: bool },
     /// The set of nodes for which the peer holds hints has changed. `hint_targets` is the new set.
     HintTargetsChanged { peer: NodeId, hint_targets: HintTargetSet },
     /// Send this node's topology to the peer, because the peer has a different topology with the same or an

@@ -472,6 +472,9 @@ impl Gossip {
         if let Some(has_free_space) = peer.poll_disk_space() {
             effects.push(GossipEffect::DiskSpaceChanged { peer: delta.id, has_free_space });
         }
+        if let Some(is_incomplete) = peer.poll_completeness() {
+            effects.push(GossipEffect::CompletenessChanged { peer: delta.id, is_incomplete });
+        }
         if let Some(hint_targets) = peer.poll_hint_targets() {
             effects.push(GossipEffect::HintTargetsChanged { peer: delta.id, hint_targets });
         }

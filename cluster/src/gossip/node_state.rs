@@ -156,6 +156,11 @@ pub(super) fn store_health(entries: &GossipEntries) -> StoreHealth {
     read(entries, kind::STORE_HEALTH).unwrap_or_default()
 }
 
+/// Whether the node has announced that it may have lost data.
+pub(super) fn is_incomplete(entries: &GossipEntries) -> bool {
+    read(entries, kind::IS_INCOMPLETE).unwrap_or_default()
+}
+
 /// The peers for which the node holds hints, or `None` if that entry has not arrived.
 pub(super) fn hint_targets(entries: &GossipEntries) -> Option<HintTargetSet> {
     read(entries, kind::HINT_TARGETS)

@@ -39,6 +39,8 @@ pub(super) struct Peer {
     pub(super) liveness: Liveness,
     /// Whether the member has reported that its disk is full.
     is_disk_full: bool,
+    /// Whether the member has reported that it may have lost data.
+    is_incomplete: bool,
     /// The nodes for which the member holds hints.
     hint_targets: HintTargetSet,
     /// Whether another node has relayed a new heartbeat of this member while the member was not marked up. A
@@ -56,6 +58,7 @@ impl Peer {
             arrivals: ArrivalWindow::new(MonoMicros(0), 0),
             liveness: Liveness::Unknown,
             is_disk_full: false,
+            is_incomplete: false,
             hint_targets: HintTargetSet::default(),
             has_relayed_heartbeat: false,
         }
@@ -140,6 +143,12 @@ impl Peer {
     pub(super) fn poll_disk_space(&mut self) -> Option<bool> {
         let is_disk_full = node_state::store_health(&self.entries) == StoreHealth::Full;
         (std::mem::replace(&mut self.is_disk_full, is_disk_full) != is_disk_full).then_some(!is_disk_full)
+    }
+
+    /// If the member has begun or finished to rebuild lost data, returns whether it is now incomplete.
+    pub(super) fn poll_completeness(&mut self) -> Option<bool> {
+        let is_incomplete = node_state::is_incomplete(&self.entries);
+        (std::mem::replace(&mut self.is_incomplete, is_incomplete) != is_incomplete).then_some(is_incomplete)
     }
 
     /// If the member's hint targets have changed, returns the new set.

@@ -358,8 +358,9 @@ impl World {
                 }
                 GossipEffect::Up { peer } => self.record_verdict(node_index, peer, true),
                 GossipEffect::Down { peer, .. } => self.record_verdict(node_index, peer, false),
-                GossipEffect::DiskSpaceChanged { peer, .. } => {
-                    panic!("unexpected `DiskSpaceChanged` effect: {peer}")
+                GossipEffect::DiskSpaceChanged { peer, .. }
+                | GossipEffect::CompletenessChanged { peer, .. } => {
+                    panic!("unexpected change of the store of {peer}")
                 }
                 GossipEffect::HintTargetsChanged { peer, .. } => {
                     panic!("unexpected `HintTargetsChanged` effect: {peer}")

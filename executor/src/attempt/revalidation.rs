@@ -45,7 +45,7 @@ impl<S: Default> Attempt<S> {
 
     /// The digest of `key` at the client's consistency level, or `None` if the read fails.
     async fn fetch_digest(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> Option<u64> {
-        let is_local = host.inspect(|core| core.is_replica_of(key));
+        let is_local = host.inspect(|core| core.reads_locally(key));
         let record = match host.read_replicas(with_read_projection(key, is_local), self.read_level).await {
             Outcome::Record(record) => record,
             Outcome::Failed(Failure::LargeCollection) => {

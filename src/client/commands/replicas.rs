@@ -44,6 +44,18 @@ fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply)
     let names = ["state", "version", "digest", "bytes", "expires-at-ms", "counter-cells", "siblings"];
     let values = match state {
         ReplicaState::Unresponsive => [Reply::text("unresponsive"), NULL, NULL, NULL, NULL, NULL, NULL],
+        ReplicaState::Paged { head, digest } => {
+            let expiry = head.expiry(now).map_or(NULL, |at| number(at.0));
+            [
+                Reply::text(state_name(head, now)),
+                NULL,
+                Reply::text(format!("{digest:016x}")),
+                NULL,
+                expiry,
+                NULL,
+                NULL,
+            ]
+        }
         ReplicaState::Record(record) if record.is_absent() => {
             [Reply::text("absent"), NULL, NULL, NULL, NULL, NULL, NULL]
         }
@@ -77,6 +89,7 @@ fn state_name(record: &Record, now: UnixMillis) -> &'static str {
 fn replicas_agree(states: &[(NodeId, ReplicaState)]) -> bool {
     let digest = |state: &ReplicaState| match state {
         ReplicaState::Record(record) => Some((record.is_absent(), record.digest())),
+        ReplicaState::Paged { digest, .. } => Some((false, *digest)),
         ReplicaState::Unresponsive => None,
     };
     let first = states.first().and_then(|(_, state)| digest(state));

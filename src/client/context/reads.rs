@@ -5,7 +5,7 @@
 //! later.
 
 use gyre_cluster::coordinator::ReadMode;
-use gyre_cluster::level::Level;
+use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::rmw::{Rmw, RmwReply};
 use gyre_cluster::tracking::{ClientId, Invalidation};
@@ -75,8 +75,20 @@ impl CommandContext {
         let mut bytes = Vec::new();
         element_ids.into_iter().for_each(|element_id| element_id.put(&mut bytes));
         match self.read_at_level(key.with_projection(Projection::Elements(&bytes)), read_mode, level).await {
-            // The replicas differ in other elements, so read repair needs the whole record.
+            // The replicas differ in other elements. Only a replica can repair that without fetching the collection.
             Err(CommandError::Cluster(Failure::LargeCollection)) => {
+                if !self.worker.inspect(|core| core.reads_locally(key)) {
+                    Box::pin(gyre_executor::fetch_record_summary(
+                        self,
+                        key,
+                        Level::strict(Consistency::LocalAll),
+                    ))
+                    .await;
+                    let key = key.with_projection(Projection::Elements(&bytes));
+                    if let Ok(record) = Box::pin(self.read_at_level(key, read_mode, level)).await {
+                        return Ok(record);
+                    }
+                }
                 self.read_at_level(key, read_mode, level).await
             }
             result => result,
@@ -186,7 +198,7 @@ impl CommandContext {
     async fn fetch_record_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Outcome {
         let projection = match self.transaction {
             Some(_) => Projection::NO_ELEMENTS,
-            None if self.worker.inspect(|core| core.is_replica_of(key)) => Projection::Whole,
+            None if self.worker.inspect(|core| core.reads_locally(key)) => Projection::Whole,
             None => Projection::WholeIfReady,
         };
         let level = self.levels.read_level();

@@ -80,7 +80,7 @@ impl Session {
         // Avoid loading or transferring a whole large collection: such a read fails, and is retried in a
         // task. The arguments are kept for that retry and for computing the reply. A `GET` on one of the
         // key's replicas skips both steps.
-        if !matches!(shape, ReplyShape::Value) || !tick.core.is_replica_of(key) {
+        if !matches!(shape, ReplyShape::Value) || !tick.core.reads_locally(key) {
             key = key.with_projection(Projection::WholeIfReady);
             self.retain(args.to_owned());
         }

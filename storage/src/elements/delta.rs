@@ -7,7 +7,7 @@ use super::{ELEMENT_OVERHEAD_BYTES, Element, ElementId, ElementKind, Elements};
 use crate::version::Hlc;
 
 /// A batch of a delta ends once its live elements or its tombstones take this much memory.
-const BATCH_BYTES: usize = 4 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 
 /// Selects one batch of a delta.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,6 +22,11 @@ impl Store {
         }
     }
 
+    /// Whether any slot is not [complete](Store::is_complete).
+    pub fn has_incomplete_slots(&self) -> bool {
+        !self.incomplete_slots.is_empty()
+    }
+
     /// Whether `slot` is complete: this node still has every row that it has acknowledged for the slot. See
     /// [`Store::mark_incomplete`].
     pub fn is_complete(&self, slot: Slot) -> bool {

@@ -197,6 +197,9 @@ impl Node {
             ControlEffect::PeerDiskSpace { peer, has_free_space } => {
                 self.for_each_coordinator(env, |core| core.set_disk_full(peer, !has_free_space));
             }
+            ControlEffect::Completeness { member, is_incomplete } => {
+                self.for_each_coordinator(env, |core| core.set_incomplete(member, is_incomplete));
+            }
             ControlEffect::HintTargets { holder, hint_targets } => {
                 self.for_each_coordinator(env, |core| core.set_hint_targets(holder, hint_targets.clone()));
             }

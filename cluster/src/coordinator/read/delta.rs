@@ -22,6 +22,7 @@ use crate::key::KeyBuf;
 use crate::level::{Consistency, Level};
 use crate::message::Message;
 use crate::node::NodeId;
+use crate::outcome::Failure;
 use crate::time::{MonoMicros, Now};
 
 /// The first window begins this long before the newest local row.
@@ -30,6 +31,9 @@ const WINDOW_GROWTH_FACTOR: u64 = 4;
 /// Each window costs several round trips. Once a read has taken the request timeout divided by this number, as on a
 /// slow network, a collection that fits in one batch is therefore exchanged in full.
 const SEARCH_TIME_DIVISOR: u32 = 16;
+/// A collection is copied to a fallback only if it is within this size, or within this many spill buffers.
+const COPIED_BYTES_MAX: usize = 8 << 20;
+const COPIED_BUFFERS_MAX: usize = 4;
 
 /// The progress of the search for one key. All reads of a worker share it, and it outlives their timeouts.
 #[derive(Debug)]
@@ -58,6 +62,18 @@ impl ReadRound {
         !self.must_fetch_whole
             && local.is_some_and(|local| !matches!(local, ReplicaReply::Failed))
             && self.quorum.is_met_with(self.replicas.live_owners() & !failed)
+    }
+
+    /// The error for a read whose quorum needs a fallback, if the collection is too large to copy there.
+    pub(super) fn oversized_repair_error(&self, cx: &Context<'_>) -> Option<Failure> {
+        let local = self.local_record(cx).filter(|local| local.is_repaired_by_deltas())?;
+        let bytes_max =
+            cx.env.config.spill_space.buffer_bytes().saturating_mul(COPIED_BUFFERS_MAX).max(COPIED_BYTES_MAX);
+        let owners = self.replicas.live_owners() & !self.mask(|reply| matches!(reply, ReplicaReply::Failed));
+        (local.bytes() > bytes_max && !self.quorum.is_met_with(owners)).then(|| match cx.key.projection {
+            Projection::WholeIfReady => Failure::LargeCollection,
+            _ => Failure::Unavailable { needed: self.quorum.needed(), alive: owners.count_ones() as usize },
+        })
     }
 
     /// The key with which to request the record of replica `index`. A fallback has only recent rows anyway.
