@@ -297,7 +297,10 @@ impl Node {
     /// the loss of a disk. To save time, only the slots that contain a key of the run are marked.
     pub(crate) fn mark_slots_incomplete(&self, store: &Store, env: &Env) -> Result<(), StorageError> {
         let is_replica = |slot: &Slot| env.rings.joint.is_replica(node_id(self.index), *slot);
-        store.mark_incomplete(&env.slots.iter().copied().filter(is_replica).collect())
+        // The keys of a transaction workload are not known in advance.
+        let slots =
+            if env.slots.is_empty() { Vec::from_iter(0..gyre_storage::SLOTS) } else { env.slots.clone() };
+        store.mark_incomplete(&slots.into_iter().filter(is_replica).collect())
     }
 
     /// Schedules a connection attempt from each worker to each peer.
