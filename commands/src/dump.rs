@@ -171,7 +171,9 @@ impl CollectionBuilder<'_> {
                     .into_iter()
                     .map(|(name, score)| named_element(SortedSet, &name, &score::encode(score))),
             ),
-            Value::Stream(stream) => (Stream, &mut stream::from_rdb(&stream, self.now)),
+            Value::Stream(stream) => {
+                (Stream, &mut stream::from_rdb(&stream, self.now, |pending| self.sorter.push(pending)))
+            }
         };
         elements.for_each(|element| self.sorter.push(element));
         Ok(kind)

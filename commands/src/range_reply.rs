@@ -298,10 +298,11 @@ mod tests {
             for (resp, len) in [(Resp::Two, 3_000), (Resp::Three, 3_000), (Resp::Three, 0)] {
                 let reply = RangeReply::new(elements.scan(ElementKind::Hash, 0..len), format);
                 assert_eq!(reply.is_long(), len > 0);
-                let (mut rest, mut pieces, mut whole) = (Some(reply.clone()), Vec::new(), Vec::new());
-                while let Some(reply) = rest {
+                let (mut rest, mut pieces, mut whole) =
+                    (Some(LongReply::from(reply.clone())), Vec::new(), Vec::new());
+                while rest.is_some() {
                     let start = pieces.len();
-                    rest = reply.write_piece(&mut pieces, resp);
+                    rest.take_if(|rest| rest.write_piece(&mut pieces, resp));
                     assert!(pieces.len() - start < PIECE_BYTES + 300);
                 }
                 reply.into_reply().write(&mut Writer::new(&mut whole, resp));

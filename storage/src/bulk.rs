@@ -176,6 +176,8 @@ impl RecordLoader {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::elements::{ElementId, Sorter};
     use crate::version::Hlc;
@@ -193,7 +195,9 @@ mod tests {
             let members = Sorter::by_id(space).sort((0..20_000).step_by(step).map(member));
             let rows =
                 BulkRows::write(space, key, Version { hlc: Hlc(hlc), node: 1 }, change, members).unwrap();
-            rows.clone().for_each(|bytes| expected.add(&Chunk::decode(&bytes.unwrap()).unwrap().to_row(key)));
+            rows.chunks
+                .clone()
+                .for_each(|bytes| expected.add(&Chunk::decode(&bytes.unwrap()).unwrap().to_row(key)));
             spilled = rows.apply_to(spilled, space).unwrap();
             assert!(spilled.is_paged() && spilled.modified_page_bytes() < expected.bytes() / 5);
             assert!(spilled == expected);

@@ -23,7 +23,7 @@ use crate::visibility::Visibility;
 pub const PREFIX_END: u64 = 1 << 32;
 
 /// A scan that needs no elements holds at most this many bytes of a key's elements in memory.
-const ASSEMBLED_BYTES_MAX: usize = 4 << 20;
+const ASSEMBLED_BYTES_MAX: usize = 1 << 20;
 
 /// One page of a scan that returns records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -267,7 +267,7 @@ fn a_group_reads_a_large_stream_in_parts_and_drops_a_consumer_in_bulk() {
         Reply::Array(mut streams) => streams.remove(0).array().remove(1).array().len(),
         _ => 0,
     };
-    let (first, second) = (read("a"), ["b"; 4].map(&mut read).iter().sum::<usize>());
+    let (first, second) = (read("a"), ["b"; 8].map(&mut read).iter().sum::<usize>());
     assert!(first > 0 && second > 0 && first + second == LEN, "{first} and {second} entries");
     let claimed = client.run("XAUTOCLAIM s g a 0 0 COUNT 9999999 JUSTID").array().remove(1);
     assert_eq!(claimed.array().len(), first);
@@ -359,6 +359,9 @@ fn a_payload_larger_than_the_memory_is_restored_in_bounded_memory() {
     payload[5_000_000] ^= 1;
     assert!(client.call(&[b"RESTORE", b"other", b"0", &payload]).error().contains("checksum"));
     assert_values(client.run("SORT copy BY nosort GET #"), 0..LEN);
+    client.run(&format!("SET weight1 {}", value(1).repeat(50)));
+    fill(&mut client, "RPUSH short", 0..1_000, |_| "1".into());
+    assert_eq!(client.run("SORT short GET weight*").array().len(), 1_000);
     assert_bounded_memory(&cluster);
 }
 
@@ -401,6 +404,9 @@ fn all_entries_and_pending_entries_of_a_large_stream_are_listed_in_bounded_memor
         assert!(ids(list(&list(&group, "consumers")[name], "pending")) == own_ids);
         assert!(ids(client.run(&format!("XPENDING s g - + {LEN} {name}")).array()) == own_ids);
     }
+    let Reply::Bulk(payload) = client.run("DUMP s") else { panic!("no payload") };
+    assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &payload]), Reply::ok());
+    assert_eq!(client.run("XPENDING copy g"), client.run("XPENDING s g"));
     assert_bounded_memory(&cluster);
 }
 

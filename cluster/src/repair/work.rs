@@ -339,7 +339,7 @@ fn read_elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput,
         KeyRef::new(db, &key),
         &request.differing_buckets,
         request.from,
-        store.spill_space().buffer_bytes().clamp(RECORDS_BYTES_MAX, ELEMENTS_BYTES_MAX),
+        (store.spill_space().buffer_bytes() / 4).clamp(RECORDS_BYTES_MAX, ELEMENTS_BYTES_MAX),
     )?;
     Ok(WorkOutput::Elements { entry: Some(KeyRecord::new(db, &key, record)), next })
 }

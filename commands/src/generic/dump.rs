@@ -240,7 +240,7 @@ fn decode(
         prefix.unwrap_or_else(|| Box::new(io::empty())).chain(args.get(3))
     };
     match gyre_rdb::restore_in_parts(open, payload_bytes(args) as u64, bytes_max, &mut |part| {
-        drop(builder.add(part))
+        drop(builder.add(part));
     }) {
         Err(Error::TooLarge { bytes_max }) => Err(text_error(format!(
             "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use gyre_protocol::{OwnedArgs, Reply};
-use gyre_storage::{ElementKind, ElementScan, Sorter, SpillSpace, ValueView};
+use gyre_storage::{ElementKind, ElementScan, Record, Sorter, ValueView};
 use itertools::Itertools;
 
 use crate::args::is_keyword;
@@ -83,7 +83,11 @@ async fn sort(cx: &dyn DynKeyspace, args: &OwnedArgs, may_store: bool) -> Comman
         elements = apply_options(cx, (elements, is_paged), &options.get_options, missing_value).await?;
     }
     let Some(destination) = &options.destination else {
-        return finish_reply(cx, QueryReply::of(RangeReply::new(elements, FORMAT), is_paged)).await;
+        return finish_reply(
+            cx,
+            QueryReply::of(RangeReply::new(elements, FORMAT), is_paged || !options.get_options.is_empty()),
+        )
+        .await;
     };
     let (count, collection) = (elements.len(), NewCollection { kind: ElementKind::List, elements });
     replace(cx, (cx.db(), destination), false, None, collection).await.map(|_| Reply::count(count))
@@ -119,14 +123,14 @@ async fn sorted_elements(
 }
 
 /// Applies all `options` to each of `elements`, in batches. The results are [optional elements](optional_element), and
-/// are spilled if the elements come from a paged collection.
+/// count against the memory budget unless the elements come from a paged collection.
 async fn apply_options(
     cx: &dyn DynKeyspace,
     (elements, is_paged): (ElementScan, bool),
     options: &[GetOption],
     missing_value: Option<&[u8]>,
 ) -> Result<ElementScan, CommandError> {
-    let space = if is_paged { cx.spill_space().clone() } else { SpillSpace::default() };
+    let (space, mut result_bytes) = (cx.spill_space().clone(), 0);
     let is_counted = !is_paged || options.len() > UNCOUNTED_OPTIONS_MAX;
     let footprint = Footprint::default();
     if is_counted {
@@ -151,22 +155,30 @@ async fn apply_options(
         let batch_footprint = Footprint::default();
         let footprint = if is_counted { &footprint } else { &batch_footprint };
         footprint.add_values(cx, bytes)?;
-        let mut values = look_up(cx, &lookups, footprint).await?.into_iter();
+        let keys = Vec::from_iter(lookups.iter().map(|lookup| &lookup.key[..]));
+        let records = Records::read(cx, keys.iter().copied(), &batch_footprint).await?;
+        cx.notify_misses(&keys).await;
+        let mut reads = lookups.iter().zip(records.iter());
         for (element, option) in batch {
-            results.push(match option {
+            let result = match option {
                 GetOption::Element => list_element(text(&element)),
                 GetOption::Nil => optional_element(missing_value),
                 GetOption::Lookup(_) => {
-                    optional_element(values.next().flatten().as_deref().or(missing_value))
+                    let (lookup, record) = reads.next().expect("each lookup has a record");
+                    let value = look_up(cx, lookup, record).await?;
+                    footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;
+                    optional_element(value.as_deref().or(missing_value))
                 }
-            });
+            };
+            result_bytes += result.memory_bytes();
+            results.push(result);
         }
         if pairs.peek().is_some() {
             cx.yield_now().await;
         }
     }
     let collect = move || Ok(ElementScan::spool(&space, results.sort([])));
-    if is_paged { offload(cx, collect).await } else { collect() }
+    if result_bytes > cx.spill_space().inline_bytes_max() { offload(cx, collect).await } else { collect() }
 }
 
 /// The first option in `args` that makes SORT read keys other than the key that is being sorted: `GET`, or
@@ -190,36 +202,25 @@ fn option_reading_other_keys(args: &[&[u8]]) -> Option<&'static str> {
     None
 }
 
-/// Reads the values of `lookups`, and counts their memory in `footprint`.
+/// The value of a lookup, whose key has `record`.
 async fn look_up(
     cx: &dyn DynKeyspace,
-    lookups: &[SortLookup],
-    footprint: &Footprint,
-) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
-    let mut values = Vec::with_capacity(lookups.len());
-
-    let records_footprint = Footprint::default();
-    let keys = Vec::from_iter(lookups.iter().map(|lookup| &lookup.key[..]));
-    let records = Records::read(cx, keys.iter().copied(), &records_footprint).await?;
-    cx.notify_misses(&keys).await;
-    for (SortLookup { key, field }, record) in lookups.iter().zip(records.iter()) {
-        let value = match field {
-            None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
-            Some(_) if record.collection_kind(cx.now()) != Some(ElementKind::Hash) => None,
-            // The hash is large and was read without its fields, so fetch only this one.
-            Some(field) if record.is_summary() => {
-                match cx.query(CollectionCommand::internal("hget", hget), key, &[field]).await? {
-                    Reply::Bulk(value) => Some(value),
-                    _ => None,
-                }
+    SortLookup { key, field }: &SortLookup,
+    record: &Record,
+) -> Result<Option<Vec<u8>>, CommandError> {
+    Ok(match field {
+        None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
+        Some(_) if record.collection_kind(cx.now()) != Some(ElementKind::Hash) => None,
+        // The hash is large and was read without its fields, so fetch only this one.
+        Some(field) if record.is_summary() => {
+            match cx.query(CollectionCommand::internal("hget", hget), key, &[field]).await? {
+                Reply::Bulk(value) => Some(value),
+                _ => None,
             }
-            Some(field) => {
-                let fields = crate::operation::key_view(record, cx.now(), 0);
-                fields.field(field).map(|field| field.value().to_vec())
-            }
-        };
-        footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;
-        values.push(value);
-    }
-    Ok(values)
+        }
+        Some(field) => {
+            let fields = crate::operation::key_view(record, cx.now(), 0);
+            fields.field(field).map(|field| field.value().to_vec())
+        }
+    })
 }

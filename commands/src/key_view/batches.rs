@@ -5,7 +5,7 @@ use gyre_storage::ElementKind;
 use super::KeyView;
 
 /// On a paged collection, such a command stops after elements of this total size, because its reply is built in memory.
-const BATCH_BYTES_MAX: usize = 4 << 20;
+const BATCH_BYTES_MAX: usize = 2 << 20;
 
 impl KeyView {
     /// Lowers `count` so that elements of the given `sizes` exceed [`BATCH_BYTES_MAX`] by at most one element.

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use gyre_rdb as rdb;
-use gyre_storage::{Element, ElementKind, ElementScan, Elements, UnixMillis};
+use gyre_storage::{Element, ElementKind, ElementScan, Elements, UnixMillis, Version};
 
 use super::entry;
 use super::id::Id;
+use super::pending_scan::scan_pending;
 use super::state::{Consumer, Group, StreamHeader};
 use crate::{CommandEnv, KeyView};
 
@@ -33,7 +34,7 @@ fn group_to_rdb(key: &KeyView, group: &Group) -> rdb::ConsumerGroup {
     let mut consumers = group.consumers(key);
     let mut consumer_indexes: BTreeMap<Vec<u8>, usize> =
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
-    let pending = group.all_pending(key, Id::ZERO).map(|mut pending| {
+    let pending = scan_pending(key, group, None, Id::ZERO).map(|mut pending| {
         // This version of the format has no released entries. The delivery time still lets any consumer claim the entry.
         if let Some(first) = consumers.first().filter(|_| pending.is_released()) {
             pending.consumer.clone_from(&first.name);
@@ -62,8 +63,13 @@ fn group_to_rdb(key: &KeyView, group: &Group) -> rdb::ConsumerGroup {
     }
 }
 
-/// Converts `stream` to the elements of a key.
-pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> ElementScan {
+/// Converts `stream` to the elements of a key. Passes those of the pending entries, which may be many, to `add_pending`,
+/// and returns the others.
+pub(crate) fn from_rdb(
+    stream: &rdb::StreamValue,
+    now: UnixMillis,
+    mut add_pending: impl FnMut(Element),
+) -> ElementScan {
     let key = &mut KeyView::new(Elements::default(), None, CommandEnv { now, actor: 0, random_seed: 0 });
     for entry in &stream.entries {
         let fields: Vec<&[u8]> = entry.fields_and_values.iter().map(Vec::as_slice).collect();
@@ -90,7 +96,9 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> ElementSca
             let mut stored_pending = group.new_pending(key, Id(pending.id), consumer);
             (stored_pending.delivered_ms, stored_pending.delivery_count) =
                 (pending.delivered_ms, pending.delivery_count);
-            stored_pending.write(key);
+            add_pending(
+                stored_pending.encode(|id, name, value| Element::new(id, Version::ZERO, name, value)),
+            );
         }
     }
     key.elements().scan_collection(ElementKind::Stream)

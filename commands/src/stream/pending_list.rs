@@ -81,13 +81,18 @@ impl PendingEntry {
     }
 
     pub(super) fn write(&self, key: &mut KeyView) {
+        self.encode(|id, name, value| key.put_by_id(id, name, value));
+    }
+
+    /// Passes the ID, the name and the value of the entry's element to `store`.
+    pub(super) fn encode<R>(&self, store: impl FnOnce(ElementId, &[u8], &[u8]) -> R) -> R {
         let mut value = Vec::new();
         varint::put(&mut value, self.delivered_ms);
         varint::put(&mut value, self.delivery_count);
         value.extend_from_slice(&self.consumer);
         let name = self.id.0.to_be_bytes();
         let is_hashed = self.element_id.raw >> SECTION_SHIFT & 3 == HASHED_PENDING_SECTION;
-        key.put_by_id(self.element_id, if is_hashed { &name } else { b"" }, &value);
+        store(self.element_id, if is_hashed { &name } else { b"" }, &value)
     }
 }
 
