@@ -23,6 +23,9 @@ use crate::worker::node::Node;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has returned must stay healthy for this long before clients are moved back to it.
 const STABLE_DURATION: Duration = Duration::from_secs(30);
+/// How long a change of the master remains unannounced. After a crash, clients reconnect by themselves within this time,
+/// and ioredis gives up for good if it receives `+switch-master` while it is reconnecting.
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
 /// `ROLE`.
 pub fn role() -> Reply {
@@ -46,6 +49,8 @@ fn healthy_nodes(node: &Node) -> Vec<NodeId> {
 /// Chooses the healthy node with the lowest ID as the master, and tells this node's subscribers when that changes. Never returns.
 pub async fn watch_master(worker: Rc<Worker>, shared: Arc<SharedState>) {
     let (node, mut failed_at, mut previous) = (worker.node(), BTreeMap::new(), Vec::new());
+    // The first master that was replaced since the last announcement, and when the next one is due.
+    let mut unannounced: Option<(NodeId, Instant)> = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let healthy = healthy_nodes(node);
@@ -58,9 +63,12 @@ pub async fn watch_master(worker: Rc<Worker>, shared: Arc<SharedState>) {
         });
         failed_at.extend(previous.iter().filter(|id| !healthy.contains(id)).map(|id| (*id, Instant::now())));
         previous = healthy;
-        let Some(old) = master
-            .and_then(|new| shared.sentinel_master.lock().replace(new))
-            .filter(|old| Some(*old) != master)
+        let replaced = master.and_then(|new| shared.sentinel_master.lock().replace(new));
+        if let Some(old) = replaced.filter(|old| Some(*old) != master) {
+            unannounced =
+                Some((unannounced.map_or(old, |(first, _)| first), Instant::now() + ANNOUNCEMENT_DELAY));
+        }
+        let Some((old, _)) = unannounced.take_if(|(_, due)| master.is_some() && *due <= Instant::now())
         else {
             continue;
         };
