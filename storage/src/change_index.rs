@@ -32,6 +32,7 @@ use crate::engine::{Advance, Engine, WriteBatch, delete_range};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::key::{KeyRef, SLOTS};
+use crate::options::StoreOptions;
 use crate::record::mix;
 use crate::tree::{PrefixRange, RangeDigest};
 use crate::version::Hlc;
@@ -59,6 +60,8 @@ pub(crate) struct ChangeIndex {
     next_sequence: AtomicU64,
     /// The number of entries that have been logged since the log was last read.
     unread_count: AtomicU64,
+    /// Mixed into the hash of a change that may have a different effect on each replica.
+    salt: u64,
     run_entries_max: usize,
     content: Mutex<Content>,
 }
@@ -79,7 +82,7 @@ impl ChangeIndex {
     pub(crate) fn open(
         engine: &dyn Engine,
         (seal, floor): (Hlc, Hlc),
-        row_cache_bytes: usize,
+        options: &StoreOptions,
     ) -> Result<ChangeIndex, StorageError> {
         let (mut content, mut next_sequence, mut unread_count) = (Content::default(), 0, 0);
         let read = engine.walk_range(
@@ -107,7 +110,8 @@ impl ChangeIndex {
             floor: AtomicU64::new(floor),
             next_sequence: AtomicU64::new(next_sequence),
             unread_count: AtomicU64::new(unread_count),
-            run_entries_max: (row_cache_bytes / CACHE_BYTES_PER_RUN_ENTRY)
+            salt: options.change_index_salt,
+            run_entries_max: (options.row_cache_bytes / CACHE_BYTES_PER_RUN_ENTRY)
                 .clamp(RUN_ENTRIES_MIN, RUN_ENTRIES_MAX),
             content: Mutex::new(content),
         })
@@ -135,7 +139,7 @@ impl ChangeIndex {
         let mut entries = Vec::with_capacity(batch.len() * Entry::BYTES);
         for staged in batch.staged(usize::MAX).1.flatten() {
             if let Some(ParsedRow { row, .. }) = staged.parse() {
-                Entry::of_row(&row, staged.key, seal).put(&mut entries);
+                Entry::of_row(&row, staged.key, seal, self.salt).put(&mut entries);
             }
         }
         self.append(sequence, &entries, batch);
@@ -146,7 +150,7 @@ impl ChangeIndex {
         if let Some((sequence, stamp)) = self.begin_entry() {
             let mut entries = Vec::new();
             // The hash must not equal that of a removal on another replica, which may remove other rows.
-            Entry { prefix: key.prefix(), stamp, hash: mix(key.hash64(), sequence) }.put(&mut entries);
+            Entry { prefix: key.prefix(), stamp, hash: mix(key.hash64(), self.salt) }.put(&mut entries);
             self.append(sequence, &entries, batch);
         }
     }

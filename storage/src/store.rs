@@ -177,7 +177,7 @@ impl Store {
         let seal =
             metadata::read_timestamp(engine.as_ref(), &metadata::caller_name(change_index::META_SEAL))?;
         let floor = metadata::read_timestamp(engine.as_ref(), META_FLOOR)?;
-        let change_index = ChangeIndex::open(engine.as_ref(), (seal, floor), options.row_cache_bytes)?;
+        let change_index = ChangeIndex::open(engine.as_ref(), (seal, floor), options)?;
         // The node's clock restarts at the ceiling, and must not be behind the seal.
         let clock_ceiling = clock_ceiling.max(seal);
         let fences = failover::Fences::open(engine.as_ref())?;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::StorageError;
 use crate::key::murmur3_128;
+use crate::record::mix;
 use crate::row::{Cell, Row};
 use crate::tree::{PrefixRange, RangeDigest};
 use crate::version::Hlc;
@@ -32,13 +33,20 @@ impl Entry {
     pub(super) const BYTES: usize = 20;
 
     /// The entry of `row`, whose encoded key is `row_key`.
-    pub(super) fn of_row(row: &Row<'_>, row_key: &[u8], seal: Hlc) -> Entry {
+    ///
+    /// The hash of an element that is older than `seal` depends on the replica's `salt`. Digests of keys omit element
+    /// tombstones, so an earlier comparison may have left the element's tombstone on one replica only. The element
+    /// is then live on the other replica, although both have received it.
+    pub(super) fn of_row(row: &Row<'_>, row_key: &[u8], seal: Hlc, salt: u64) -> Entry {
         // The row key names the cell and the version. Two patches with one version can hold different elements.
         let elements = row.body.bytes().filter(|_| row.cell == Cell::Patch);
         let hash = murmur3_128(row_key) ^ elements.map_or(0, murmur3_128);
         let hash = u64::try_from(hash >> 64).expect("64 bits remain");
         let expiry = row.expiry.map_or(0, |expiry| expiry.0).wrapping_mul(hash | 1);
-        Entry { prefix: row.key.prefix(), stamp: row.version.hlc.max(seal), hash: hash ^ expiry }
+        let is_late_element =
+            row.version.hlc < seal && matches!(row.cell, Cell::Element { .. } | Cell::Patch);
+        let hash = if is_late_element { mix(hash, salt) } else { hash ^ expiry };
+        Entry { prefix: row.key.prefix(), stamp: row.version.hlc.max(seal), hash }
     }
 
     pub(super) fn put(&self, out: &mut Vec<u8>) {

@@ -155,7 +155,7 @@ impl Node {
             index,
             disk: MemoryDisk::new(),
             clock: WallClock::default(),
-            options,
+            options: StoreOptions { change_index_salt: node_id(index).0, ..options },
             generation: 0,
             incarnation: 0,
             process: None,

@@ -167,3 +167,21 @@ fn one_repair_removes_an_element_whose_tombstone_is_on_a_single_replica() {
         );
     }
 }
+
+/// Both replicas receive the same row, but it is superseded on only one of them.
+#[test]
+fn a_late_element_that_reaches_both_replicas_is_removed_by_a_tombstone_on_one_of_them() {
+    for remover in [1, 2] {
+        let mut world = verified_nodes();
+        (1..=2).for_each(|node| world.node(node).put_members("set", 0..1, true, version(1_000, 1)));
+        world.node(remover).put_members("set", 1..2, false, version(3_000, 1));
+        // The second session moves the window past these rows.
+        (0..2).for_each(|_| repair(&mut world));
+        (1..=2).for_each(|node| world.node(node).put_members("set", 1..2, true, version(2_000, 1)));
+        repair(&mut world);
+        for node in [1, 2] {
+            let record = world.node(node).read("set");
+            assert_eq!(record.elements().unwrap().len(gyre_storage::ElementKind::Set), 1, "node {node}");
+        }
+    }
+}
