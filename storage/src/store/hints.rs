@@ -148,10 +148,24 @@ impl Store {
     pub fn mark_for_repair(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let mut batch = Batch::default();
-        marks.iter().for_each(|(slot, hlc)| batch.mark_for_repair(*slot, *hlc));
+        marks.iter().try_for_each(|&(slot, hlc)| self.renew_repair_mark(&mut batch, slot, hlc))?;
         let _hint_guard = self.hints.commit_guard();
         self.write_unsynced(&mut batch)?;
         self.hints.record_repair_marks(batch.repair_marks());
+        Ok(())
+    }
+
+    /// Marks `slot` for repair with a timestamp of at least `hlc`. A session in progress clears a mark whose timestamp is
+    /// unchanged, so an existing mark gets a higher one.
+    pub(super) fn renew_repair_mark(
+        &self,
+        batch: &mut Batch,
+        slot: Slot,
+        hlc: Hlc,
+    ) -> Result<(), StorageError> {
+        let current = self.engine.get(Family::Meta, hints::repair_mark_name(slot).as_bytes())?;
+        let current = current.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+        batch.mark_for_repair(slot, current.map_or(hlc, |current| hlc.max(Hlc(current.saturating_add(1)))));
         Ok(())
     }
 

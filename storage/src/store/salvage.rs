@@ -5,13 +5,10 @@
 use super::Store;
 use crate::batch::Batch;
 use crate::error::StorageError;
-use crate::family::Family;
-use crate::hints;
 use crate::incomplete;
 use crate::key::Slot;
 use crate::slots::{SlotRange, SlotSet};
 use crate::stats::CorruptionStats;
-use crate::version::Hlc;
 
 impl Store {
     /// Statistics on detected corruption.
@@ -91,12 +88,7 @@ impl Store {
         incomplete::put(&incomplete_slots, &mut batch);
         self.change_index.invalidate(&mut batch);
         for slot in slots.iter() {
-            let current = self.engine.get(Family::Meta, hints::repair_mark_name(slot).as_bytes())?;
-            let hlc = self.clock_ceiling();
-            // An anti-entropy session in progress clears the repair mark if the mark's timestamp is
-            // unchanged. Give the mark a new timestamp, so that only a later session can clear it.
-            let is_unchanged = current.as_deref() == Some(&hlc.0.to_be_bytes()[..]);
-            batch.mark_for_repair(slot, if is_unchanged { Hlc(hlc.0 + 1) } else { hlc });
+            self.renew_repair_mark(&mut batch, slot, self.clock_ceiling())?;
         }
         self.tree.make_stale(&stale_slots.iter().collect::<Vec<_>>(), batch, |batch| {
             // Make reads of the slots fail before calling `write`, because in a salvage that call switches to

@@ -102,3 +102,13 @@ fn a_comparison_sees_every_commit_that_it_has_not_moved_to_the_next_window(disk:
     });
     assert_eq!(total, 4_000);
 }
+
+#[test]
+fn a_slot_that_is_marked_again_with_the_same_timestamp_stays_marked() {
+    let store = Store::in_memory();
+    store.mark_for_repair(&[(7, time(5))]).unwrap();
+    let marks_before_session = store.repair_marks().unwrap();
+    store.mark_for_repair(&[(7, time(5))]).unwrap();
+    store.clear_repair_marks(&marks_before_session).unwrap();
+    assert_eq!(store.repair_marks().unwrap().len(), 1);
+}
