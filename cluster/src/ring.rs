@@ -314,8 +314,14 @@ impl Ring {
     /// [owner masks](Ring::owner_masks), in ascending order. Use this method to do work once per range
     /// instead of once per slot.
     pub fn ranges(&self) -> impl Iterator<Item = ReplicatedRange<'_>> {
-        let mut end: Slot = 0;
-        self.list_index.chunk_by(u16::eq).map(move |run| {
+        self.ranges_within(SlotRange { first: 0, last: SLOTS - 1 })
+    }
+
+    /// Like [`Ring::ranges`], but covers only `slots`.
+    pub(crate) fn ranges_within(&self, slots: SlotRange) -> impl Iterator<Item = ReplicatedRange<'_>> {
+        let mut end = slots.first;
+        let list_index = self.list_index.get(slots.first.into()..=slots.last.into()).unwrap_or_default();
+        list_index.chunk_by(u16::eq).map(move |run| {
             let first = end;
             end += Slot::try_from(run.len()).expect("there is one entry per slot");
             ReplicatedRange { first, last: end - 1, replicas: self.replicas(first) }

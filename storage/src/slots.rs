@@ -19,6 +19,15 @@ pub struct SlotRange {
 }
 
 impl SlotRange {
+    /// Divides the range into consecutive parts. `last_slot` is given the first slot of a part, and returns its last slot,
+    /// which is limited to this range.
+    pub fn split_after(self, last_slot: impl Fn(Slot) -> Slot) -> impl Iterator<Item = SlotRange> {
+        let part_from = move |first: Slot| {
+            (first <= self.last).then(|| SlotRange { first, last: last_slot(first).clamp(first, self.last) })
+        };
+        std::iter::successors(part_from(self.first), move |part| part_from(part.last + 1))
+    }
+
     /// The slots that `range` overlaps; `None` if `range` is empty or extends past the end of the ring.
     pub fn overlapping(range: PrefixRange) -> Option<SlotRange> {
         if range.from >= range.end || range.end > u64::from(SLOTS) * PREFIXES_PER_SLOT {

@@ -46,6 +46,22 @@ impl VerifiedTimes {
         ranges.get(index).filter(|(range, _)| range.first <= slot).map_or(Hlc::ZERO, |&(_, time)| time)
     }
 
+    /// Divides `slots` into ranges in which the verified time with each of `peers` is constant.
+    pub(crate) fn split<'a>(
+        &'a self,
+        slots: SlotRange,
+        peers: &'a [NodeId],
+    ) -> impl Iterator<Item = SlotRange> + 'a {
+        slots.split_after(move |slot| {
+            let last_slots = peers.iter().filter_map(|peer| {
+                let ranges = self.0.get(peer)?;
+                let (range, _) = ranges.get(ranges.partition_point(|(range, _)| range.last < slot))?;
+                Some(if range.first <= slot { range.last } else { range.first - 1 })
+            });
+            last_slots.min().unwrap_or(slots.last)
+        })
+    }
+
     /// The slots whose verified time with `peer` is `cutoff` or later.
     pub fn slots_verified_since(&self, peer: NodeId, cutoff: Hlc) -> SlotSet {
         let ranges = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
@@ -161,6 +177,15 @@ mod tests {
 
     fn range(first: Slot, last: Slot) -> SlotRange {
         SlotRange { first, last }
+    }
+
+    #[test]
+    fn a_range_is_split_wherever_the_time_of_a_peer_changes() {
+        let mut times = VerifiedTimes::default();
+        times.record(NodeId(1), &[range(0, 4), range(9, 9)], Hlc(1));
+        times.record(NodeId(2), &[range(7, 30)], Hlc(2));
+        let parts: Vec<SlotRange> = times.split(range(2, 20), &[1, 2, 3].map(NodeId)).collect();
+        assert_eq!(parts, [range(2, 4), range(5, 6), range(7, 8), range(9, 9), range(10, 20)]);
     }
 
     fn ring(node_count: u64, replication_factor: usize) -> Ring {

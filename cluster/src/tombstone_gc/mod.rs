@@ -82,7 +82,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This node's GC progress in one slot.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct SlotState {
     watermark: GcWatermark,
     /// When `watermark.confirmed` last changed, by this node's hybrid logical clock.

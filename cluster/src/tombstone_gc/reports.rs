@@ -76,6 +76,13 @@ impl PeerReports {
         peer_report.ranges.get(index).filter(|range| range.first_slot <= slot).map(|range| range.progress)
     }
 
+    /// The last slot up to which `peer` has reported the same as for `slot`; `None` if it has reported nothing from there on.
+    pub(super) fn range_end(&self, peer: NodeId, slot: Slot) -> Option<Slot> {
+        let ranges = &self.0.get(&peer)?.ranges;
+        let range = ranges.get(ranges.partition_point(|range| range.last_slot < slot))?;
+        Some(if range.first_slot <= slot { range.last_slot } else { range.first_slot - 1 })
+    }
+
     /// Discards the report of `peer`.
     pub(super) fn remove(&mut self, peer: NodeId) {
         self.0.remove(&peer);

@@ -231,6 +231,32 @@ fn a_replica_that_is_down_or_runs_no_anti_entropy_blocks_the_watermark() {
     }
 }
 
+/// Node 1 learns of the gaps only from the reports of the other two nodes.
+#[test]
+fn an_unverified_slot_keeps_its_watermark_while_its_neighbors_advance() {
+    let mut world = World::new(3, 3);
+    let is_verified = |slot: u16| !slot.is_multiple_of(101);
+    let ranges_with_gaps: Vec<SlotRange> =
+        (1..SLOTS).step_by(101).map(|first| SlotRange { first, last: (first + 99).min(SLOTS - 1) }).collect();
+    world.now_ms = 3 * crate::time::millis(GRACE);
+    world.repair(&[2]);
+    world.repair(&[3]);
+    for (node, peer) in [(2, 3), (3, 2)] {
+        let verified_times = &mut world.replicas.get_mut(&NodeId(node)).unwrap().verified_times;
+        verified_times.record(NodeId(peer), &ranges_with_gaps, clock(world.now_ms));
+    }
+    world.run(300_000, &[1, 2, 3]);
+    for (node, replica) in &world.replicas {
+        for slot in 0..SLOTS {
+            assert_eq!(
+                replica.store.gc_watermark(slot).hidden > Hlc::ZERO,
+                is_verified(slot),
+                "slot {slot} on {node:?}"
+            );
+        }
+    }
+}
+
 #[test]
 fn a_non_replica_that_holds_old_rows_blocks_the_watermark() {
     let mut world = World::new(5, 3);

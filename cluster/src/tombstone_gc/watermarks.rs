@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot};
+use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot, SlotRange};
 
 use super::api::GcEffect;
 use super::message::SlotGcProgress;
@@ -64,12 +64,10 @@ impl TombstoneGc {
         let first_slot = self.check_cycle.next_slot;
         let end_slot = first_slot.saturating_add(SLOTS_PER_BATCH).min(SLOTS);
         let mut raised_watermarks = Vec::new();
-        for slot in first_slot..end_slot {
-            if !self.ring.is_replica(self.node, slot) {
-                continue;
-            }
-            self.update_settled(now.mono, slot, self.verified_time(verified_times, slot));
-            let Some(state) = self.slot_states.get(usize::from(slot)).copied() else { continue };
+        for slots in self.uniform_ranges(SlotRange { first: first_slot, last: end_slot - 1 }, verified_times)
+        {
+            let slot = slots.first;
+            let state = self.update_settled(now.mono, slots, self.verified_time(verified_times, slot));
             self.check_cycle.oldest_watermark = Some(
                 self.check_cycle
                     .oldest_watermark
@@ -94,7 +92,7 @@ impl TombstoneGc {
             };
             let watermark = GcWatermark { hidden: hidden_watermark, ..watermark };
             if watermark != state.watermark {
-                raised_watermarks.push((slot, watermark));
+                raised_watermarks.extend(slots.iter().map(|slot| (slot, watermark)));
             }
         }
         self.check_cycle.next_slot = if end_slot < SLOTS { end_slot } else { 0 };
@@ -110,6 +108,24 @@ impl TombstoneGc {
             self.pending_watermarks = Some(raised_watermarks.clone());
             effects.push(GcEffect::RaiseWatermarks(raised_watermarks));
         }
+    }
+
+    /// Divides this node's slots in `batch` into ranges whose slots advance together: they have the same replicas, verified times,
+    /// reports, slot group and state.
+    fn uniform_ranges(&self, batch: SlotRange, verified_times: &VerifiedTimes) -> Vec<SlotRange> {
+        let state_of = |slot: Slot| self.slot_states.get(usize::from(slot));
+        let last_uniform_slot = |first: Slot, last: Slot| {
+            let report_ends =
+                self.ring.replicas(first).iter().filter_map(|&peer| self.peer_reports.range_end(peer, first));
+            let last = report_ends.fold(last, Slot::min);
+            let differs = |slot| slot_group(slot) != slot_group(first) || state_of(slot) != state_of(first);
+            (first..last).find(|slot| differs(slot + 1)).unwrap_or(last)
+        };
+        let own_ranges = self.ring.ranges_within(batch).filter(|range| range.replicas.contains(&self.node));
+        own_ranges
+            .flat_map(|range| verified_times.split(range.slots(), range.replicas))
+            .flat_map(|slots| slots.split_after(move |first| last_uniform_slot(first, slots.last)))
+            .collect()
     }
 
     /// Whether this node has been running long enough to expect reports and retention floors from the other
@@ -134,11 +150,14 @@ impl TombstoneGc {
         replicas.map(|&peer| verified_times.get(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
     }
 
-    /// Records the slot's `verified_time`. The slot becomes *settled* for its `confirmed` watermark if the
+    /// Records the `verified_time` of `slots`, which share one state, and returns that state.
+    ///
+    /// A slot becomes *settled* for its `confirmed` watermark if the
     /// anti-entropy sessions that produced this time started at least [`SETTLE_MARGIN`] after that watermark
     /// last advanced.
-    fn update_settled(&mut self, now: MonoMicros, slot: Slot, verified_time: Hlc) {
-        let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { return };
+    fn update_settled(&mut self, now: MonoMicros, slots: SlotRange, verified_time: Hlc) -> SlotState {
+        let states = self.slot_states.get_mut(slots.first.into()..=slots.last.into());
+        let Some([state, other_states @ ..]) = states else { unreachable!("every slot has a state") };
         state.verified_time = verified_time;
         if state.settled < state.watermark.confirmed
             && verified_time.millis() >= state.confirmed_advanced_at.millis() + millis(SETTLE_MARGIN)
@@ -146,6 +165,8 @@ impl TombstoneGc {
             state.settled = state.watermark.confirmed;
             self.next_report_at = self.next_report_at.min(now);
         }
+        other_states.fill(*state);
+        *state
     }
 
     /// Returns the minimum progress of all replicas of `slot` (`None` if any of them has no recent report),
@@ -197,13 +218,17 @@ impl TombstoneGc {
     /// fixed, evenly spaced grid, so that all replicas choose the same values.
     fn round_to_grid(&self, slot: Slot, limit_ms: u64) -> Hlc {
         let spacing_ms = (millis(self.grace) / ADVANCES_PER_GRACE).max(1);
-        let group = u64::from(slot) * SLOT_GROUPS / u64::from(SLOTS);
-        let offset_ms = spacing_ms * group / SLOT_GROUPS;
+        let offset_ms = spacing_ms * slot_group(slot) / SLOT_GROUPS;
         if limit_ms < offset_ms {
             return Hlc::ZERO;
         }
         Hlc::from_millis((limit_ms - offset_ms) / spacing_ms * spacing_ms + offset_ms)
     }
+}
+
+/// See [`SLOT_GROUPS`].
+fn slot_group(slot: Slot) -> u64 {
+    u64::from(slot) * SLOT_GROUPS / u64::from(SLOTS)
 }
 
 /// The replicas of `slot`, except for `node` and the `expired_members`.
@@ -228,5 +253,8 @@ pub fn is_fully_repaired(
         other_replicas(ring, expired_members, node, slot)
             .all(|&peer| verified_times.get(slot, peer) > Hlc::ZERO)
     };
-    (0..SLOTS).filter(|&slot| ring.is_replica(node, slot)).all(is_repaired)
+    let own_ranges = ring.ranges().filter(|range| range.replicas.contains(&node));
+    own_ranges
+        .flat_map(|range| verified_times.split(range.slots(), range.replicas))
+        .all(|slots| is_repaired(slots.first))
 }

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use gyre_storage::{Hlc, SLOTS, SlotSet};
+use gyre_storage::{Hlc, SlotSet};
 
 use super::{TransitionContext, TransitionProgress};
 use crate::level::{Consistency, Quorum};
@@ -33,8 +33,14 @@ pub(super) fn streaming_progress(
     let Some(transition) = &plan.transition else { return (progress, unfinished_slots) };
     let is_joint = plan.phase() == Some(TransitionPhase::Joint);
     // The quorums of both the global and the local consistency levels must keep overlapping.
-    for (ring, slot) in context.joint_ring.scopes().flat_map(|ring| (0..SLOTS).map(move |slot| (ring, slot)))
-    {
+    let ranges = context.joint_ring.scopes().flat_map(|ring| {
+        let ranges = ring.ranges().filter(|range| range.replicas.contains(&context.node));
+        ranges
+            .flat_map(|range| context.verified_times.split(range.slots(), range.replicas))
+            .map(move |slots| (ring, slots))
+    });
+    for (ring, slots) in ranges {
+        let (slot, slot_count) = (slots.first, u32::from(slots.last - slots.first) + 1);
         let (replicas, masks) = (ring.replicas(slot), ring.owner_masks(slot));
         let Some(replica_index) = replicas.iter().position(|&node| node == context.node) else { continue };
         if !must_stream(replica_index, masks) {
@@ -53,12 +59,12 @@ pub(super) fn streaming_progress(
             }
         }
         let sessions_needed = u32::try_from(source_quorum.needed()).unwrap_or_default().max(1);
-        progress.units_total += sessions_needed;
+        progress.units_total += slot_count * sessions_needed;
         if source_quorum.is_met_with(0) {
-            progress.units_done += sessions_needed;
+            progress.units_done += slot_count * sessions_needed;
         } else {
-            progress.units_done += synced_source_count.min(sessions_needed - 1);
-            unfinished_slots.insert(slot);
+            progress.units_done += slot_count * synced_source_count.min(sessions_needed - 1);
+            unfinished_slots.insert_range(slots);
         }
     }
     (progress, unfinished_slots)
