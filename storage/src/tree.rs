@@ -281,6 +281,12 @@ impl MerkleTrees {
         self.roots.lock().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
+    /// The number of keys in the roots of `slots`.
+    pub(crate) fn key_count(&self, slots: &SlotSet) -> u64 {
+        let roots = self.roots.lock();
+        slots.iter().filter_map(|slot| roots.get(usize::from(slot))).map(|root| root.digest.keys).sum()
+    }
+
     /// The combined digest of the slots that lie entirely in `range`. Also returns the slots that have keys
     /// and lie only partly in `range`, in the form of [`PrefixRange::slots`].
     pub(crate) fn digest_of_whole_slots(&self, range: PrefixRange) -> (RangeDigest, Vec<(Slot, u32, u32)>) {

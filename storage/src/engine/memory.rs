@@ -1,7 +1,6 @@
 //! An in-memory engine on a simulated disk with fault injection, for tests and simulation.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,7 +19,23 @@ use crate::tree::PrefixRange;
 /// The total size that the disk reports after [`MemoryDisk::set_free_bytes`] has limited its free space.
 const LIMITED_DISK_BYTES: u64 = 32 << 10;
 
-type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
+type Entries = BTreeMap<EntryKey, Vec<u8>>;
+
+/// A key that sorts like its bytes. Most comparisons are decided by its first bytes, which are stored inline.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryKey {
+    /// The first bytes in big-endian order, padded with zeros.
+    prefix: (u128, u128),
+    bytes: Vec<u8>,
+}
+
+impl EntryKey {
+    fn new(bytes: Vec<u8>) -> EntryKey {
+        let mut words = [[0; size_of::<u128>()]; 2];
+        words.as_flattened_mut().iter_mut().zip(&bytes).for_each(|(target, byte)| *target = *byte);
+        EntryKey { prefix: words.map(u128::from_be_bytes).into(), bytes }
+    }
+}
 
 /// A simulated disk. Cheap to clone: all clones share one disk, and its data remains after the store that
 /// uses it has been closed.
@@ -139,7 +154,7 @@ impl MemoryDisk {
     /// Passes the key and the value of each entry of the `pages` column family to `edit`, and deletes the entry
     /// unless `edit` returns `true`. Tests use this to damage the derived data of paged collections.
     pub fn edit_page_entries(&self, mut edit: impl FnMut(&[u8], &mut Vec<u8>) -> bool) {
-        self.state.write().entries_mut(Family::Pages).retain(|key, value| edit(key, value));
+        self.state.write().entries_mut(Family::Pages).retain(|key, value| edit(&key.bytes, value));
     }
 
     /// Sets whether the disk is *cold*, which means that none of its data is cached. Memory-only reads then
@@ -172,7 +187,7 @@ impl DiskState {
 
     /// Sets or removes an entry, and returns the previous value.
     fn put(&mut self, family: Family, key: Vec<u8>, value: Option<Vec<u8>>) -> Option<Vec<u8>> {
-        let entries = self.entries_mut(family);
+        let (entries, key) = (self.entries_mut(family), EntryKey::new(key));
         match value {
             Some(value) => entries.insert(key, value),
             None => entries.remove(&key),
@@ -259,7 +274,7 @@ impl Engine for MemoryEngine {
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.disk.wait_while_hanging();
-        Ok(self.disk.state.read().entries(family).get(key).cloned())
+        Ok(self.disk.state.read().entries(family).get(&EntryKey::new(key.to_vec())).cloned())
     }
 
     fn disk_space(&self) -> DiskSpace {
@@ -285,7 +300,11 @@ impl Engine for MemoryEngine {
         let disk = self.disk.state.read();
         EngineStats {
             rows_estimated: disk.entries(Family::Rows).len() as u64,
-            memtable_bytes: disk.entries(Family::Rows).iter().map(|(k, v)| (k.len() + v.len()) as u64).sum(),
+            memtable_bytes: disk
+                .entries(Family::Rows)
+                .iter()
+                .map(|(k, v)| (k.bytes.len() + v.len()) as u64)
+                .sum(),
             ..EngineStats::default()
         }
     }
@@ -298,7 +317,7 @@ impl Engine for MemoryEngine {
         // cell, and both rows would be lost.
         disk.undo_log.clear();
         let [rows, ..] = &mut disk.families;
-        rows.retain(|key, value| !superseded_filter.should_drop(key, value));
+        rows.retain(|key, value| !superseded_filter.should_drop(&key.bytes, value));
         Ok(())
     }
 }
@@ -307,9 +326,9 @@ struct MapCursor<'a> {
     entries: &'a Entries,
     /// Counts the visited entries; `None` unless the cursor is on [`Family::Rows`].
     rows_read: Option<&'a AtomicU64>,
-    current: Option<(&'a Vec<u8>, &'a Vec<u8>)>,
+    current: Option<(&'a EntryKey, &'a Vec<u8>)>,
     /// The entries after `current`.
-    following: std::collections::btree_map::Range<'a, Vec<u8>, Vec<u8>>,
+    following: std::collections::btree_map::Range<'a, EntryKey, Vec<u8>>,
 }
 
 impl<'a> MapCursor<'a> {
@@ -321,7 +340,7 @@ impl<'a> MapCursor<'a> {
 
 impl Cursor for MapCursor<'_> {
     fn seek(&mut self, key: &[u8]) {
-        self.following = self.entries.range::<[u8], _>((Bound::Included(key), Bound::Unbounded));
+        self.following = self.entries.range(EntryKey::new(key.to_vec())..);
         self.advance();
     }
 
@@ -333,6 +352,6 @@ impl Cursor for MapCursor<'_> {
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {
-        self.current.map(|(key, value)| (key.as_slice(), value.as_slice()))
+        self.current.map(|(key, value)| (key.bytes.as_slice(), value.as_slice()))
     }
 }

@@ -1,10 +1,10 @@
 //! Reads and writes pages, through a cache of decoded pages.
 
 use std::fmt;
-use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use foldhash::quality::FixedState;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
@@ -41,7 +41,7 @@ pub(super) struct PageStore {
     /// Pages by collection ID and page ID. The eviction policy is a variant of CLOCK-Pro, so a scan of one
     /// collection does not evict the pages that are in frequent use. The hasher has no random seed, which keeps
     /// the simulation deterministic.
-    cache: Cache<(u64, PageId), Page, PageWeighter, BuildHasherDefault<DefaultHasher>>,
+    cache: Cache<(u64, PageId), Page, PageWeighter, FixedState>,
     entries_max: usize,
     pub(super) read_count: AtomicU64,
     pub(super) write_count: AtomicU64,
@@ -61,7 +61,7 @@ impl PageStore {
             cache: Cache::with_options(
                 cache_options,
                 PageWeighter,
-                BuildHasherDefault::new(),
+                FixedState::default(),
                 DefaultLifecycle::default(),
             ),
             entries_max: options.page_entries_max.clamp(2, NODE_ENTRIES_MAX),

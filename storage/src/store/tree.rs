@@ -114,7 +114,7 @@ impl Store {
 
     /// The number of keys in `slots` when they were last hashed, including deleted keys.
     pub fn hashed_key_count(&self, slots: &SlotSet) -> u64 {
-        slots.iter().map(|slot| self.tree.root(slot).digest.keys).sum()
+        self.tree.key_count(slots)
     }
 
     /// Statistics of the Merkle trees.

@@ -68,6 +68,8 @@ struct State {
     applied_tags: Vec<u64>,
 }
 
+type States = HashSet<State, foldhash::fast::FixedState>;
+
 impl LinearizabilityChecker {
     pub(crate) fn begin(&mut self, operation: &Operation) {
         if let (false, Some(started_at)) = (self.is_recording_stopped, operation.started_at) {
@@ -127,7 +129,7 @@ impl LinearizabilityChecker {
         }
         events.sort_unstable();
         let (mut states, mut pending_tags) =
-            (HashSet::from([State { value: None, applied_tags: Vec::new() }]), Vec::new());
+            (States::from_iter([State { value: None, applied_tags: Vec::new() }]), Vec::new());
         let mut checked_count = 0;
         for (_, is_end, tag) in events {
             if !is_end {
@@ -161,13 +163,8 @@ impl LinearizabilityChecker {
     /// The possible states once operation `tag` has completed. Starting from each of `states`, tries all
     /// orderings of the pending operations, and keeps the results in which `tag` has taken effect. Returns
     /// `None` if the search exceeds [`STATES_MAX`] states.
-    fn states_after(
-        &self,
-        states: &HashSet<State>,
-        pending_tags: &[u64],
-        tag: u64,
-    ) -> Option<HashSet<State>> {
-        let (mut states_after, mut explored_states) = (HashSet::new(), states.clone());
+    fn states_after(&self, states: &States, pending_tags: &[u64], tag: u64) -> Option<States> {
+        let (mut states_after, mut explored_states) = (States::default(), states.clone());
         let mut stack: Vec<State> = states.iter().cloned().collect();
         while let Some(state) = stack.pop() {
             if let Ok(index) = state.applied_tags.binary_search(&tag) {
@@ -182,17 +179,17 @@ impl LinearizabilityChecker {
                 let call = &self.calls[&candidate_tag];
                 let position = state.applied_tags.binary_search(&candidate_tag);
                 let is_blind = matches!(call.action, Action::Set { .. } | Action::Delete);
-                let Some(value) =
-                    call.apply(candidate_tag, &state.value).filter(|_| position.is_err() || is_blind)
-                else {
+                if position.is_ok() && !is_blind {
                     continue;
-                };
+                }
+                let Some(value) = call.apply(candidate_tag, &state.value) else { continue };
                 let mut applied_tags = state.applied_tags.clone();
                 if let Err(index) = position {
                     applied_tags.insert(index, candidate_tag);
                 }
                 let state = State { value, applied_tags };
-                if explored_states.insert(state.clone()) {
+                if !explored_states.contains(&state) {
+                    explored_states.insert(state.clone());
                     stack.push(state);
                 }
             }

@@ -6,7 +6,7 @@
 //! Each receipt is checked when the client gets it. It is then refreshed and checked again whenever the
 //! coordinator handles an input, such as a further acknowledgment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use gyre_cluster::coordinator::{Coordinator, Tag};
@@ -46,7 +46,7 @@ struct IssuedReceipt {
 pub(crate) struct ReceiptChecker {
     /// The nodes that have ever committed each row. A node stays in the list even if it later loses its disk,
     /// because a receipt that counted the node was correct at the time.
-    holders: BTreeMap<RowId, Vec<usize>>,
+    holders: HashMap<RowId, Vec<usize>, foldhash::fast::FixedState>,
     /// For each key hash, a chronological list of the key's versions, each with the time at which some node
     /// first stored that version.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
