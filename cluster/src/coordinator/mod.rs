@@ -277,6 +277,7 @@ impl Coordinator {
         completion: CompletionTag,
         result: Result<ResponseBody, Reason>,
     ) {
+        self.env.finish_chunk_write(completion);
         let failure = result.as_ref().err().copied();
         let body = result.unwrap_or_else(ResponseBody::Failed);
         match completion {

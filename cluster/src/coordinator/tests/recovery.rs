@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{Hlc, KeyRef, Record, Store, Version};
+use gyre_storage::{ElementId, ElementKind, Hlc, KeyRef, Patch, Record, Store, Version};
 
 use super::transactions::{COMMITTED, id, members, part};
 use super::{Harness, ONE, QUORUM, timeout};
@@ -481,4 +481,25 @@ fn recovery_waits_for_a_busy_member_unless_the_coordinator_has_failed() {
         harness.run_while_busy(busy_node, Duration::from_secs(10));
         assert_eq!(!harness.pending_requests(3).is_empty(), expects_recovery);
     }
+}
+
+/// The server writes a large chunk in the background, so a deletion in a later batch could be stored first.
+#[test]
+fn a_staged_chunk_is_deleted_only_after_its_write_has_finished() {
+    let (mut harness, mut patch) = (Harness::new(), Patch::default());
+    patch.put(ElementId::from_name(ElementKind::Set, b"member"), b"member", b"");
+    // A chunk consists of a flag, a version and a patch.
+    let bytes = &[&[1; 17][..], &patch.into_bytes()].concat();
+    let message = Message::Stage { request: RequestId(1), transaction: id(5), index: 0, bytes };
+    harness.receive_from(2, message);
+    let slow_writes = std::mem::take(&mut harness.shell.log_batch);
+    assert!(!slow_writes.is_empty());
+    harness.advance_ms(60_000);
+    harness.commit_batch();
+
+    harness.shell.log_batch = slow_writes;
+    harness.commit_batch();
+    harness.advance_ms(1_000);
+    harness.commit_batch();
+    assert!(harness.shell.log.is_empty(), "{:?}", harness.shell.log);
 }

@@ -33,8 +33,9 @@ pub(super) use recovery::RecoveryOp;
 pub use table::TransactionTable;
 
 use self::reads::BlockedRead;
-use crate::coordinator::shell::LogKey;
+use crate::coordinator::shell::{CompletionTag, LogKey};
 use crate::time::MonoMicros;
+use crate::transaction::TransactionId;
 
 /// The transaction state that each worker keeps for itself. All other transaction state is in the
 /// [`TransactionTable`], which all workers of a node share.
@@ -46,6 +47,8 @@ pub(crate) struct WorkerTransactionState {
     /// The keys of the entries that must be deleted from the transaction log. The deletions are added to the
     /// next write to the log, so that they usually need no disk write of their own.
     obsolete_log_keys: Vec<LogKey>,
+    /// The staged chunks that this worker is writing, each with its transaction.
+    pending_chunks: Vec<(CompletionTag, TransactionId)>,
     /// The reads that are waiting for an intent to be applied or discarded.
     blocked_reads: Vec<BlockedRead>,
     /// When to check again whether the blocked reads can proceed.

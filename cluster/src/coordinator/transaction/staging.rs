@@ -60,6 +60,8 @@ impl CoordinatorState {
                 return Some(ResponseBody::Failed(Reason::LOCAL_DISK_FULL));
             }
             (staged.index_end, staged.count) = (index + 1, staged.count + 1);
+            staged.pending_count += 1;
+            self.transaction_state.pending_chunks.push((completion, id));
             shell.set_log_entry(
                 CompletionTag::Ignored,
                 &log::staging_key(id),
@@ -68,6 +70,16 @@ impl CoordinatorState {
             shell.set_log_entry(completion, &log::staged_chunk_key(id, index), Some(bytes));
         }
         None
+    }
+
+    /// If `completion` belongs to the write of a chunk, records that the write has succeeded or failed.
+    pub(in crate::coordinator) fn finish_chunk_write(&mut self, completion: CompletionTag) {
+        let pending_chunks = &mut self.transaction_state.pending_chunks;
+        let Some(index) = pending_chunks.iter().position(|(tag, _)| *tag == completion) else { return };
+        let (_, id) = pending_chunks.remove(index);
+        let staged_chunks = &mut self.config.transactions.lock().staged_chunks;
+        staged_chunks.get_mut(&id).expect("chunks do not expire while one is being written").pending_count -=
+            1;
     }
 
     /// Whether this node has staged all chunks of `parts`. If so, they cannot expire before the caller has registered
@@ -93,7 +105,7 @@ impl CoordinatorState {
         let obsolete_keys = &mut self.transaction_state.obsolete_log_keys;
         state.staged_chunks.retain(|&id, staged| {
             let has_intent = state.entries.get(&id).is_some_and(|entry| entry.intent.is_some());
-            if has_intent || staged.expires_at > Some(expired_until) {
+            if has_intent || staged.pending_count > 0 || staged.expires_at > Some(expired_until) {
                 return true;
             }
             // An intent that outlived its chunks would be applied in part after a crash.

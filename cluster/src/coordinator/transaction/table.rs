@@ -73,6 +73,8 @@ pub(super) struct StagedChunks {
     pub(super) index_end: u32,
     pub(super) count: usize,
     pub(super) bytes: u64,
+    /// The number of chunks that are still being written. A deletion could overtake those writes, so it must wait.
+    pub(super) pending_count: usize,
     /// The number of log entries of the released intent, which another worker may not have deleted yet.
     pub(super) intent_entry_count: u32,
     /// `None` if no new intent may refer to the chunks.
