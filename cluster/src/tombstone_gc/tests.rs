@@ -238,7 +238,7 @@ fn an_unverified_slot_keeps_its_watermark_while_its_neighbors_advance() {
     let is_verified = |slot: u16| !slot.is_multiple_of(101);
     let ranges_with_gaps: Vec<SlotRange> =
         (1..SLOTS).step_by(101).map(|first| SlotRange { first, last: (first + 99).min(SLOTS - 1) }).collect();
-    world.now_ms = 3 * crate::time::millis(GRACE);
+    world.now_ms = 3 * GRACE_MS;
     world.repair(&[2]);
     world.repair(&[3]);
     for (node, peer) in [(2, 3), (3, 2)] {
