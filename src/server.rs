@@ -213,6 +213,7 @@ fn divide_file_descriptors(config: &mut Config) -> usize {
 fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, NodeError> {
     let options = StoreOptions {
         open_sst_files_max: sst_files_max,
+        change_index_salt: rand::random(),
         fsync: config.appendfsync,
         compression: config.compression,
         memtable_bytes: config.memtable_size,

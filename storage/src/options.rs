@@ -1,6 +1,5 @@
 //! Options for opening a store.
 
-use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 
 use crate::elements::{ELEMENT_OVERHEAD_BYTES, NODE_ENTRIES_MAX};
@@ -77,8 +76,8 @@ pub struct StoreOptions {
     pub collection_bytes_max: usize,
     /// The memory that one intermediate result of a command may take before it is [spilled](crate::SpillSpace).
     pub spill_buffer_bytes: usize,
-    /// A number that differs from that of every other replica, for the [change index](crate::Store::change_digests). It is
-    /// random by default, and may change at a restart.
+    /// A number for the [change index](crate::Store::change_digests), which must differ between replicas. It may
+    /// change at a restart, so a random number is suitable.
     pub change_index_salt: u64,
     /// Approximate limit on the total size of hints. Beyond the limit, new hints are dropped, and their slots
     /// are marked for repair.
@@ -105,7 +104,7 @@ impl StoreOptions {
             large_collection_threshold: LARGE_COLLECTION_THRESHOLD,
             collection_bytes_max: COLLECTION_BYTES_MAX,
             spill_buffer_bytes: COLLECTION_BYTES_MAX,
-            change_index_salt: RandomState::new().hash_one(()),
+            change_index_salt: 0,
             hint_bytes_max: 256 << 20,
             open_sst_files_max: 4_096,
             background_jobs: 2,

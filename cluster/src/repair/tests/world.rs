@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{
-    Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, Record, Row, SLOTS, Slot, Store, Version,
+    Body, Cell, ElementId, ElementKind, Hlc, KeyRef, MemoryDisk, Patch, Record, Row, SLOTS, Slot, Store,
+    StoreOptions, Version,
 };
 
 use crate::clock::HybridClock;
@@ -338,8 +339,9 @@ impl World {
 
 impl Node {
     fn new(core: Repair) -> Node {
+        let options = StoreOptions { change_index_salt: core.config.node.0, ..StoreOptions::new("") };
         Node {
-            store: Store::in_memory(),
+            store: Store::open_memory(&MemoryDisk::new(), &options).unwrap(),
             core,
             clock: HybridClock::default(),
             ended_sessions: Vec::new(),
