@@ -102,6 +102,10 @@ impl World {
             self.env.network.conditions.duplicates_per_mille = 0;
         }
         self.run_until(self.env.queue.now() + DRAIN_TIME)?;
+        // The steps of a pipeline run one after the other, so the next one may start after its client has stopped.
+        while self.env.queue.now() < self.transactions.last_step_ended_at + DRAIN_TIME {
+            self.run_until(self.transactions.last_step_ended_at + DRAIN_TIME)?;
+        }
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         if processes.any(|process| process.store.has_staged_chunks() == Ok(true)) {
             self.run_until(self.env.queue.now() + STAGED_CHUNK_LIFETIME)?;

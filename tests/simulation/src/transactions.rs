@@ -75,6 +75,8 @@ pub(crate) struct TransactionWorkload {
     commit_count: u64,
     /// The requests in progress, by ID. A request's steps have consecutive IDs, starting at the request's ID.
     in_progress: BTreeMap<u64, Pipeline>,
+    /// When the latest step of any request ended.
+    pub(crate) last_step_ended_at: Micros,
     workers: TaskWorkers,
     merged: datacenters::Expectations,
     pub(crate) checker: TransactionChecker,
@@ -270,6 +272,7 @@ impl World {
 
     /// Ends the step `index` of a request, and the request too if no other step is in progress.
     fn end_step(&mut self, request_id: u64, index: usize, status: TransactionStatus) {
+        self.transactions.last_step_ended_at = self.env.queue.now();
         let mut pipeline =
             self.transactions.in_progress.remove(&request_id).expect("the request is in progress");
         assert_eq!(pipeline.steps[index].status.replace(status), None, "a step has one reply");
