@@ -216,3 +216,33 @@ fn a_transaction_that_conflicts_despite_backpressure_pauses_the_writers_of_its_k
     harness.commit_transaction(Vec::new(), retry_id);
     assert!(!is_paused(&harness, key_hash));
 }
+
+#[test]
+fn a_transaction_on_a_single_replica_does_not_retry_in_a_busy_loop_while_it_must_yield() {
+    let mut harness = Harness::with_nodes(1, |_| true);
+    let (rank, key_hash) =
+        (harness.core.env.new_version(harness.now), KeyRef::new(0, harness.key.as_bytes()).hash64());
+    harness.core.env.record_claim(harness.now.mono, rank, rank.hlc, vec![key_hash]);
+    let retry_id_of = |outcome| match outcome {
+        Outcome::Aborted { retry_id, .. } => Some(retry_id),
+        other => panic!("{other:?}"),
+    };
+    let attempt = |harness: &mut Harness, retry_id| {
+        harness.commit_transaction(vec![part(&harness.key, &Record::ABSENT, true)], retry_id)
+    };
+    let mut tag = attempt(&mut harness, None);
+    for _ in 0..20 {
+        if !harness.is_pending(tag) {
+            let retry_id = retry_id_of(harness.outcome(tag));
+            tag = attempt(&mut harness, retry_id);
+        }
+    }
+    assert!(harness.is_pending(tag), "the retries must wait for a timer");
+    let released_at = harness.core.env.new_version(harness.now).hlc;
+    harness.core.env.record_claim(harness.now.mono, rank, released_at, Vec::new());
+    harness.advance_ms(10);
+    let retry_id = retry_id_of(harness.outcome(tag));
+    let tag = attempt(&mut harness, retry_id);
+    harness.commit_batch();
+    assert_eq!(harness.outcome(tag), Outcome::Committed);
+}

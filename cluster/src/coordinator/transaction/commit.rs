@@ -129,6 +129,8 @@ enum Phase {
     Locking,
     /// The local record of a key is being read for validation. The value is the key's index in `parts`.
     Validating(usize),
+    /// The attempt has yielded to another operation, and aborts at its next poll. It holds no locks.
+    Yielding,
     Staging,
     Preparing,
     /// This node's intent and vote are being persisted.
@@ -352,10 +354,7 @@ impl CommitOp {
     fn on_validation_failed(&mut self, cx: &mut Context<'_>, validation: Validation) -> Action {
         match validation {
             Validation::Failed(Reason::BlockedByIntent) => Action::fail(Failure::BlockedByIntent),
-            Validation::Failed(Reason::Busy) => {
-                self.has_yielded = true;
-                self.retry_with_fresh_reads(cx)
-            }
+            Validation::Failed(Reason::Busy) => self.yield_locally(cx),
             Validation::Failed(_) => {
                 self.is_abstaining = true;
                 self.prepare(cx)
@@ -377,7 +376,10 @@ impl CommitOp {
     /// Whether the coordinator may still abort the transaction on its own. That is safe until it starts to
     /// persist its own vote, because no node can have voted for *commit* before then.
     fn may_cancel(&self) -> bool {
-        matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Staging | Phase::Preparing)
+        matches!(
+            self.phase,
+            Phase::Locking | Phase::Validating(_) | Phase::Yielding | Phase::Staging | Phase::Preparing
+        )
     }
 
     /// The [`TransactionPart`] and the `KeyProgress` of each key that the transaction writes.
@@ -475,7 +477,7 @@ impl Operation for CommitOp {
                     validation => self.on_validation_failed(cx, validation),
                 }
             }
-            (Phase::Locking | Phase::Validating(_) | Phase::Aborted, _) => Action::Wait,
+            (Phase::Locking | Phase::Validating(_) | Phase::Yielding | Phase::Aborted, _) => Action::Wait,
             (Phase::Staging, _) => self.on_stage_reply(cx, &response),
             (Phase::Persisting, body) if is_local && response.round == VOTE_ROUND => {
                 self.on_persisted(cx, body)
@@ -496,6 +498,7 @@ impl Operation for CommitOp {
     fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
         let is_pausing = self.retry.priority.renew_pause(cx);
         match self.phase {
+            Phase::Yielding => return self.report_conflict(cx, true),
             Phase::Aborted if is_pausing => {}
             Phase::Aborted => return Action::Wait,
             Phase::Staging => self.skip_staging_nodes(|node| !cx.is_self(node) && !cx.env.is_alive(node)),

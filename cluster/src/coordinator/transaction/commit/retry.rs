@@ -14,12 +14,15 @@ use crate::outcome::Outcome;
 /// is then probably not contention but, for example, a failing replica, so the claim only delays other
 /// writers.
 const FAILURES_WITH_PRIORITY_MAX: u32 = 8;
+/// How often a transaction may [yield](CommitOp::yield_locally) without a delay. Most claims end within a few attempts.
+const IMMEDIATE_YIELDS_MAX: u32 = 8;
 
 /// The state of a transaction that is preserved across its attempts.
 #[derive(Debug, Default)]
 pub(super) struct RetryState {
     pub(super) priority: Priority,
     pub(super) has_conflicted: bool,
+    local_yield_count: u32,
 }
 
 impl Coordinator {
@@ -54,6 +57,25 @@ impl CommitOp {
     pub(super) fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         self.report_conflict(cx, true)
+    }
+
+    /// Cancels the attempt because another operation has a claim or an intent on this node. The round trip of the next
+    /// attempt's reads normally paces the retries. If no other node stores the keys, a timer must do so, or the retries
+    /// would occupy the worker for as long as the claim lasts.
+    pub(super) fn yield_locally(&mut self, cx: &mut Context<'_>) -> Action {
+        self.has_yielded = true;
+        self.retry.local_yield_count += 1;
+        let has_peer = self
+            .key_progress
+            .iter()
+            .any(|progress| progress.replicas.live_owner_nodes().any(|node| !cx.is_self(node)));
+        if has_peer || self.retry.local_yield_count <= IMMEDIATE_YIELDS_MAX {
+            return self.retry_with_fresh_reads(cx);
+        }
+        self.cancel(cx);
+        self.phase = Phase::Yielding;
+        cx.poll_soon();
+        Action::Wait
     }
 
     /// Aborts the attempt after a conflict. From its second conflict on, the transaction [claims
