@@ -11,6 +11,7 @@ use super::transactions::part;
 use super::{Harness, QUORUM, value};
 use crate::message::{Message, Reason, RequestId};
 use crate::outcome::Outcome;
+use crate::transaction::BulkPart;
 
 /// The recipient of each priority message that this node has sent, and whether the message claims priority
 /// (`true`) or releases it (`false`).
@@ -245,4 +246,19 @@ fn a_transaction_on_a_single_replica_does_not_retry_in_a_busy_loop_while_it_must
     let tag = attempt(&mut harness, retry_id);
     harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Committed);
+}
+
+/// Each write that was in flight when the pause began can cause one more conflict.
+#[test]
+fn a_bulk_write_keeps_the_writers_paused_through_as_many_conflicts_as_any_transaction() {
+    let (mut harness, mut retry_id) = (Harness::new(), None);
+    let key_hash = KeyRef::new(0, harness.key.as_bytes()).hash64();
+    for conflict_count in 1..=9 {
+        let mut outdated_part = part(&harness.key, &value(1, b"old"), true);
+        outdated_part.bulk = Some(Box::new(BulkPart::new(Hlc(1), [])));
+        let tag = harness.commit_transaction(vec![outdated_part], retry_id);
+        let Outcome::Aborted { retry_id: next_id, .. } = harness.outcome(tag) else { panic!("no conflict") };
+        retry_id = Some(next_id);
+        assert_eq!(harness.core.is_write_paused(harness.now.mono, || vec![key_hash]), conflict_count <= 8);
+    }
 }

@@ -23,6 +23,8 @@ pub(super) struct RetryState {
     pub(super) priority: Priority,
     pub(super) has_conflicted: bool,
     local_yield_count: u32,
+    /// Like [`Priority::failure_count`], without the failures that [`Priority::skip_to_pause`] adds.
+    failure_count: u32,
 }
 
 impl Coordinator {
@@ -90,7 +92,8 @@ impl CommitOp {
         }
         if std::mem::replace(&mut self.retry.has_conflicted, true) {
             self.retry.priority.failure_count += u32::from(!self.has_yielded);
-            if self.retry.priority.failure_count <= FAILURES_WITH_PRIORITY_MAX {
+            self.retry.failure_count += u32::from(!self.has_yielded);
+            if self.retry.failure_count <= FAILURES_WITH_PRIORITY_MAX {
                 self.claim_priority(cx);
             } else {
                 self.retry.priority.release(cx);
