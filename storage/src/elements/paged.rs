@@ -70,7 +70,10 @@ impl Elements {
     /// How many elements an event loop removes in one step. A removal from a paged collection may copy a page.
     pub fn inline_removals_max(&self) -> usize {
         const RESIDENT_REMOVALS_MAX: usize = 16 << 10;
-        self.live.source().map_or(RESIDENT_REMOVALS_MAX, |source| source.entries_max().pow(2) / 2)
+        const PAGED_BYTES_MAX: usize = 4 << 20;
+        let Some(source) = self.live.source() else { return RESIDENT_REMOVALS_MAX };
+        let mean_bytes = self.live_bytes() / self.live.len().max(1);
+        (source.entries_max().pow(2) / 2).min(PAGED_BYTES_MAX.div_ceil(mean_bytes.max(1)))
     }
 
     /// The number of live elements and tombstones.

@@ -17,7 +17,9 @@ use crate::wire::Reader;
 
 const BLOCK_BYTES: usize = 16 << 10;
 /// The maximum number of runs in one merge, each of which has one block in memory.
-const FAN_IN: usize = 64;
+const FAN_IN_MAX: usize = 64;
+/// A block has at least one element. Runs of large elements are merged in more passes, to stay within this size.
+const MERGE_BYTES_MAX: usize = 8 << 20;
 
 /// An iterator over stored elements.
 #[derive(Clone, Debug, Default)]
@@ -96,6 +98,7 @@ pub struct Sorter {
     compare: Compare,
     buffer: Vec<Element>,
     buffered_bytes: usize,
+    largest_element_bytes: usize,
     file: Option<Arc<SpillFile>>,
     runs: Vec<Spool>,
 }
@@ -108,6 +111,7 @@ impl Sorter {
             compare,
             buffer: Vec::new(),
             buffered_bytes: 0,
+            largest_element_bytes: 0,
             file: None,
             runs: Vec::new(),
         }
@@ -126,6 +130,7 @@ impl Sorter {
     /// Adds `element`.
     pub fn push(&mut self, element: Element) {
         self.buffered_bytes += element.memory_bytes();
+        self.largest_element_bytes = self.largest_element_bytes.max(element.memory_bytes());
         self.buffer.push(element);
         if self.buffered_bytes > self.space.buffer_bytes() {
             self.write_run();
@@ -150,10 +155,12 @@ impl Sorter {
             return Either::Left(self.buffer.into_iter());
         }
         self.write_run();
-        while self.runs.len() > FAN_IN {
+        let fan_in = (MERGE_BYTES_MAX.max(self.space.buffer_bytes()) / self.largest_element_bytes)
+            .clamp(2, FAN_IN_MAX);
+        while self.runs.len() > fan_in {
             let file = self.file.insert(access_disk(|| self.space.create_file()));
             let merged_runs =
-                self.runs.chunks(FAN_IN).map(|runs| Spool::write(file, merge(runs.to_vec(), self.compare)));
+                self.runs.chunks(fan_in).map(|runs| Spool::write(file, merge(runs.to_vec(), self.compare)));
             self.runs = merged_runs.collect();
         }
         Either::Right(merge(self.runs, self.compare))
