@@ -1,129 +1,166 @@
 //! Conversion between collections and values in Redis's dump format (RDB), for `DUMP` and `RESTORE`.
 
-use gyre_rdb::{ExpiringField, PayloadWriter, Value};
+use std::io::Read;
+
+use gyre_rdb::{Error, ExpiringField, Part, PayloadWriter, Value};
 use gyre_storage::{
     Element, ElementId, ElementKind, ElementScan, FieldAttributes, Sorter, SpillSpace, UnixMillis, Version,
 };
 use itertools::Itertools;
 
 use crate::bloom::filter::Filter;
-use crate::error::CommandError;
-use crate::limits::{check_group_or_consumer_name, check_pending_name_bytes};
+use crate::error::{CommandError, text_error};
 use crate::multi_key::{list_element, named_element};
 use crate::order::{self, ORDERED_LEN_MAX};
 use crate::range_reply::{LongReply, PIECE_BYTES};
 use crate::{KeyView, NewCollection, json, score, stream};
 
-/// The collection in `key` as an RDB value, or `None` if the key holds no collection.
-pub fn to_rdb(key: &KeyView) -> Option<Value> {
-    Parts::new(key.clone()).map(|mut parts| parts.next(usize::MAX).0)
+const BAD_CHECKSUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
+const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
+
+/// A decoded payload: a collection, or else a string.
+pub(crate) type Decoded = Result<NewCollection, Vec<u8>>;
+
+/// The `DUMP` payload of the collection in `key`, or `None` if the key holds no collection.
+pub fn to_payload(key: &KeyView) -> Option<Vec<u8>> {
+    let (parts, mut writer, mut payload) =
+        (Vec::from_iter(parts(key.clone())?), PayloadWriter::default(), Vec::new());
+    for part in &parts {
+        writer.measure(part);
+    }
+    for part in parts {
+        writer.write(&mut payload, &part);
+    }
+    writer.finish(&mut payload);
+    Some(payload)
 }
 
 /// The reply to `DUMP` for the collection in `key`. Its first pieces are empty, because the length of the payload
 /// must be measured first.
 pub(crate) fn long_dump_reply(key: KeyView) -> Option<LongReply> {
-    let (mut parts, mut writer) = (Parts::new(key)?, PayloadWriter::default());
-    let mut unmeasured_parts = Some(parts.clone());
+    let (mut unmeasured_parts, mut unwritten_parts) = (parts(key.clone()), parts(key)?);
+    let mut writer = PayloadWriter::default();
     Some(LongReply::new(move |out, _| {
-        if let Some((part, is_last)) = unmeasured_parts.as_mut().map(|parts| parts.next(PIECE_BYTES)) {
-            if let Some(length) = writer.measure(&part, is_last) {
-                out.extend_from_slice(format!("${length}\r\n").as_bytes());
+        if let Some(parts) = &mut unmeasured_parts {
+            if !fills_piece(parts.map(|part| writer.measure(&part))) {
+                out.extend_from_slice(format!("${}\r\n", writer.payload_bytes()).as_bytes());
                 unmeasured_parts = None;
             }
             return false;
         }
-        let (part, is_last) = parts.next(PIECE_BYTES);
-        writer.write(out, &part, is_last);
+        let is_last = !fills_piece(unwritten_parts.by_ref().map(|part| writer.write(out, &part)));
         if is_last {
+            writer.finish(out);
             out.extend_from_slice(b"\r\n");
         }
         is_last
     }))
 }
 
-/// Converts a collection to RDB values, a few elements at a time.
-#[derive(Clone)]
-struct Parts {
-    key: KeyView,
-    kind: ElementKind,
-    elements: ElementScan,
+/// Consumes the sizes of parts until they fill a piece of a long reply, and returns whether they did. An element takes
+/// much less space in a payload than in memory, so these pieces are smaller than usual.
+fn fills_piece(mut sizes: impl Iterator<Item = usize>) -> bool {
+    let mut bytes = 0;
+    sizes.any(|size| {
+        bytes += size;
+        bytes >= PIECE_BYTES / 4
+    })
 }
 
-impl Parts {
-    fn new(key: KeyView) -> Option<Parts> {
-        let kind = key.elements().kind()?;
-        let elements = match kind {
-            // A filter is converted in one part.
-            ElementKind::Bloom => Vec::new().into(),
-            ElementKind::Stream => key.scan_all(ElementKind::StreamEntry),
-            _ => order::scan(key.elements(), kind),
-        };
-        Some(Parts { key, kind, elements })
-    }
-
-    /// The next part, of about `bytes_max` bytes, and whether it is the last one.
-    fn next(&mut self, bytes_max: usize) -> (Value, bool) {
+/// The parts of the collection in `key`, which the iterator reads as it advances.
+fn parts(key: KeyView) -> Option<impl Iterator<Item = Part>> {
+    let kind = key.elements().kind()?;
+    let mut remaining = Some(match kind {
+        // A filter is converted in one part.
+        ElementKind::Bloom => Vec::new().into(),
+        ElementKind::Stream => key.scan_all(ElementKind::StreamEntry),
+        _ => order::scan(key.elements(), kind),
+    });
+    let stream = (kind == ElementKind::Stream).then(|| key.clone());
+    let element_parts = std::iter::from_fn(move || {
         let mut bytes = 0;
-        let elements = Vec::from_iter(self.elements.by_ref().take_while_inclusive(|element| {
+        let elements = Vec::from_iter(remaining.as_mut()?.take_while_inclusive(|element| {
             bytes += element.memory_bytes();
-            bytes < bytes_max
+            bytes < PIECE_BYTES
         }));
-        let (name, value) =
-            (|element: &Element| element.name().to_vec(), |element: &Element| element.value().to_vec());
-        let (items, is_last) = (elements.iter(), self.elements.len() == 0);
-        let part = match self.kind {
-            ElementKind::Json => Value::Json(items.map(value).next().unwrap_or_default()),
-            ElementKind::Bloom => Value::Bloom(Filter::read(&self.key).to_rdb(Some(&self.key))),
-            ElementKind::Hash if self.key.has_expiring_fields() => Value::ExpiringHash(
-                items
-                    .map(|field| (name(field), value(field), field.attributes().expiry.map(|at| at.0)))
-                    .collect(),
-            ),
-            ElementKind::Hash => Value::Hash(items.map(|field| (name(field), value(field))).collect()),
-            ElementKind::Set => Value::Set(items.map(name).collect()),
-            ElementKind::SortedSet => {
-                Value::SortedSet(items.map(|member| (name(member), member.score())).collect())
-            }
-            ElementKind::List => Value::List(items.map(value).collect()),
-            _ => Value::Stream(stream::to_rdb(&elements, is_last.then_some(&self.key))),
-        };
-        (part, is_last)
+        remaining.take_if(|remaining| remaining.len() == 0);
+        Some(Part::Elements(to_value(&key, kind, &elements)))
+    });
+    Some(element_parts.chain(stream.into_iter().flat_map(stream::metadata_parts)))
+}
+
+/// Converts some `elements` of the collection in `key`, which has the type `kind`.
+fn to_value(key: &KeyView, kind: ElementKind, elements: &[Element]) -> Value {
+    let (name, value) =
+        (|element: &Element| element.name().to_vec(), |element: &Element| element.value().to_vec());
+    let items = elements.iter();
+    match kind {
+        ElementKind::Json => Value::Json(items.map(value).next().unwrap_or_default()),
+        ElementKind::Bloom => Value::Bloom(Filter::read(key).to_rdb(Some(key))),
+        ElementKind::Hash if key.has_expiring_fields() => Value::ExpiringHash(
+            items
+                .map(|field| (name(field), value(field), field.attributes().expiry.map(|at| at.0)))
+                .collect(),
+        ),
+        ElementKind::Hash => Value::Hash(items.map(|field| (name(field), value(field))).collect()),
+        ElementKind::Set => Value::Set(items.map(name).collect()),
+        ElementKind::SortedSet => {
+            Value::SortedSet(items.map(|member| (name(member), member.score())).collect())
+        }
+        ElementKind::List => Value::List(items.map(value).collect()),
+        _ => Value::Stream(stream::entries_to_rdb(elements)),
     }
 }
 
-/// If `value` is a stream, checks that it is within Gyre's limits on the names of consumer groups and
-/// consumers. Call this function before [`from_rdb`].
+/// Decodes a `DUMP` payload to a collection that can be stored with [`replace_args`](crate::replace_args), or else to a
+/// string. Elements that outgrow a buffer go to `space`. See [`gyre_rdb::restore_in_parts`] for the first arguments.
 ///
 /// # Errors
-/// Fails if a group or consumer name is too long, or if the pending entries (those delivered to a consumer
-/// but not yet acknowledged) would take too much space. Each pending entry stores a copy of its consumer's
-/// name.
-pub fn check_restorable(value: &Value) -> Result<(), CommandError> {
-    let stream = match value {
-        Value::Stream(stream) => stream,
-        Value::Json(text) => return json::document::parse(text).map(drop),
-        Value::Bloom(filter) => return Filter::check(filter),
-        _ => return Ok(()),
-    };
-    for group in &stream.groups {
-        check_group_or_consumer_name(&group.name)?;
-        group.consumers.iter().try_for_each(|consumer| check_group_or_consumer_name(&consumer.name))?;
+/// The error of `RESTORE` for a payload that is malformed, unsupported or too large.
+pub fn from_payload<R: Read>(
+    open: impl Fn() -> R,
+    payload_bytes: u64,
+    bytes_max: u64,
+    now: UnixMillis,
+    space: &SpillSpace,
+) -> Result<Decoded, CommandError> {
+    let mut builder = CollectionBuilder { space, now, sorter: Sorter::by_id(space), field_count: 0 };
+    let (mut pending, mut verdict) = (stream::PendingJoin::new(space), Ok(()));
+    let last_part = gyre_rdb::restore_in_parts(open, payload_bytes, bytes_max, &mut |part| match part {
+        Part::Elements(value) => drop(builder.add(value)),
+        Part::Group(item) if verdict.is_ok() => verdict = pending.add(item),
+        Part::Group(_) | Part::StreamMetadata(_) => {}
+    });
+    let last_part = last_part.map_err(restore_error)?;
+    match &last_part {
+        Value::Json(text) => drop(json::document::parse(text)?),
+        Value::Bloom(filter) => Filter::check(filter)?,
+        _ => verdict?,
     }
-    let pending_consumers = stream
-        .groups
-        .iter()
-        .flat_map(|group| group.pending.iter().filter_map(|pending| group.consumers.get(pending.consumer)));
-    check_pending_name_bytes(pending_consumers.map(|consumer| consumer.name.as_slice()))
+    for element in pending.finish() {
+        builder.sorter.push(element.ok_or(BAD_DATA)?);
+    }
+    match builder.finish(last_part) {
+        Ok(collection) if collection.elements.len() == 0 => Err(BAD_DATA),
+        decoded => Ok(decoded),
+    }
 }
 
-/// Converts `value` to a collection that can be stored with [`replace_args`](crate::replace_args). `now` is
-/// the current time. If `value` is a string rather than a collection, returns the string as the `Err`.
-pub fn from_rdb(value: Value, now: UnixMillis) -> Result<NewCollection, Vec<u8>> {
-    CollectionBuilder::new(&SpillSpace::default(), now).finish(value)
+fn restore_error(error: Error) -> CommandError {
+    match error {
+        Error::TooLarge { bytes_max } => text_error(format!(
+            "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
+        )),
+        Error::Unsupported(value) => {
+            text_error(format!("ERR Bad data format: Gyre does not support {value}"))
+        }
+        Error::Checksum => BAD_CHECKSUM,
+        _ => BAD_DATA,
+    }
 }
 
-/// Like [`from_rdb`], for a value that is [decoded in parts](gyre_rdb::restore_in_parts).
-pub(crate) struct CollectionBuilder<'a> {
+/// Collects the elements of a payload.
+struct CollectionBuilder<'a> {
     space: &'a SpillSpace,
     now: UnixMillis,
     sorter: Sorter,
@@ -132,12 +169,8 @@ pub(crate) struct CollectionBuilder<'a> {
 }
 
 impl CollectionBuilder<'_> {
-    pub(crate) fn new(space: &SpillSpace, now: UnixMillis) -> CollectionBuilder<'_> {
-        CollectionBuilder { space, now, sorter: Sorter::by_id(space), field_count: 0 }
-    }
-
     /// Adds the elements of `part`, and returns the type of the collection, or else the string that `part` holds.
-    pub(crate) fn add(&mut self, part: Value) -> Result<ElementKind, Vec<u8>> {
+    fn add(&mut self, part: Value) -> Result<ElementKind, Vec<u8>> {
         use ElementKind::{Hash, List, Set, SortedSet, Stream};
         let mut field = |(name, value, expiry_ms): ExpiringField| {
             let position = u16::try_from(self.field_count)
@@ -171,9 +204,7 @@ impl CollectionBuilder<'_> {
                     .into_iter()
                     .map(|(name, score)| named_element(SortedSet, &name, &score::encode(score))),
             ),
-            Value::Stream(stream) => {
-                (Stream, &mut stream::from_rdb(&stream, self.now, |pending| self.sorter.push(pending)))
-            }
+            Value::Stream(stream) => (Stream, &mut stream::from_rdb(&stream, self.now)),
         };
         elements.for_each(|element| self.sorter.push(element));
         Ok(kind)
@@ -181,7 +212,7 @@ impl CollectionBuilder<'_> {
 
     /// Adds the last part. Of several elements with the same name or stream ID, the last one wins.
     #[expect(clippy::result_large_err, reason = "`coalesce` returns both items in `Err`")]
-    pub(crate) fn finish(mut self, last_part: Value) -> Result<NewCollection, Vec<u8>> {
+    fn finish(mut self, last_part: Value) -> Decoded {
         let kind = self.add(last_part)?;
         let elements = self.sorter.sort([]).coalesce(|one, next| {
             if one.id == next.id && kind != ElementKind::List { Ok(next) } else { Err((one, next)) }
@@ -197,19 +228,75 @@ mod tests {
     use super::*;
     use crate::testing::Keyspace;
 
+    fn restore(payload: &[u8]) -> Result<Decoded, CommandError> {
+        from_payload(|| payload, payload.len() as u64, u64::MAX, UnixMillis(1_000), &SpillSpace::default())
+    }
+
+    fn decode(payload: &[u8]) -> Option<Value> {
+        gyre_rdb::restore(payload, u64::MAX).ok()
+    }
+
+    fn store_copy(keys: &mut Keyspace, payload: &[u8]) {
+        let collection = restore(payload).unwrap().unwrap();
+        let args = crate::replace_args(false, None, collection);
+        let args: Vec<&[u8]> = [&b"copy"[..]].into_iter().chain(args.iter().map(Vec::as_slice)).collect();
+        keys.run(b"gyre.replace", &args).unwrap();
+    }
+
     /// Builds a key by running `commands`, and copies it as `DUMP` and `RESTORE` would. Returns the RDB
     /// values of the original and of the copy.
     fn dump_before_and_after_restore(commands: &[String]) -> (Option<Value>, Option<Value>) {
         let mut keys = Keyspace::default();
         commands.iter().for_each(|command| drop(keys.query(command)));
-        let before = to_rdb(&keys.key_view(b"key"));
-        let Some(Ok(collection)) = before.clone().map(|value| from_rdb(value, UnixMillis(1_000))) else {
-            return (before, None);
+        let before = to_payload(&keys.key_view(b"key")).unwrap();
+        store_copy(&mut keys, &before);
+        (decode(&before), decode(&to_payload(&keys.key_view(b"copy")).unwrap()))
+    }
+
+    fn stream_with_pending_entries(consumers: impl Iterator<Item = usize>) -> Value {
+        let pending = (1..).zip(consumers).map(|(id, consumer)| gyre_rdb::PendingEntry {
+            id,
+            consumer,
+            delivered_ms: 7,
+            delivery_count: 2,
+        });
+        let consumers = ["x", "y"].map(|name| gyre_rdb::StreamConsumer {
+            name: name.into(),
+            seen_ms: 9,
+            active_ms: None,
+        });
+        let group = gyre_rdb::ConsumerGroup {
+            name: "g".into(),
+            last_id: 0,
+            entries_read: None,
+            consumers: consumers.into(),
+            pending: pending.collect(),
         };
-        let args = crate::replace_args(false, None, collection);
-        let args: Vec<&[u8]> = [&b"copy"[..]].into_iter().chain(args.iter().map(Vec::as_slice)).collect();
-        keys.run(b"gyre.replace", &args).unwrap();
-        (before, to_rdb(&keys.key_view(b"copy")))
+        Value::Stream(gyre_rdb::StreamValue { groups: vec![group], ..Default::default() })
+    }
+
+    #[test]
+    fn many_pending_entries_are_dumped_in_small_pieces() {
+        let payload = gyre_rdb::dump(&stream_with_pending_entries((0..30_000).map(|index| index % 2)));
+        let mut keys = Keyspace::default();
+        store_copy(&mut keys, &payload);
+        let (mut reply, mut pieces, mut is_last) =
+            (long_dump_reply(keys.key_view(b"copy")).unwrap(), Vec::new(), false);
+        while !is_last {
+            let mut piece = Vec::new();
+            is_last = reply.write_piece(&mut piece, gyre_protocol::Resp::Two);
+            assert!(piece.len() <= PIECE_BYTES);
+            pieces.extend(piece);
+        }
+        assert!(pieces == [format!("${}\r\n", payload.len()).as_bytes(), &payload, b"\r\n"].concat());
+    }
+
+    #[test]
+    fn a_pending_entry_without_a_consumer_is_rejected() {
+        for consumers in [[2, 0, 1], [0, 1, 2]] {
+            let payload = gyre_rdb::dump(&stream_with_pending_entries(consumers.into_iter()));
+            assert_eq!(restore(&payload).err(), Some(BAD_DATA));
+        }
     }
 
     proptest! {
@@ -233,7 +320,8 @@ mod tests {
         fn streams_are_restored_with_their_groups(
             commands in prop::collection::vec(
                 "(xadd key \\* [a-c] 1|xadd key 1-\\* a 1 b 2|xdel key 1-[1-3]|xgroup\\|create key key [gh] 0|\
-                  xreadgroup key [gh] [xy] 2 ack >|xack key [gh] 1-[0-2]|xgroup\\|createconsumer key key [gh] [xyz])",
+                  xreadgroup key [gh] [xy] 2 ack >|xack key [gh] 1-[0-2]|xnack key [gh] fail ids 1 1-[1-2]|\
+                  xgroup\\|delconsumer key key [gh] [xy]|xgroup\\|createconsumer key key [gh] [xyz])",
                 1..20,
             ),
         ) {

@@ -58,7 +58,7 @@ mod testing;
 pub mod value;
 
 pub use collection::{CollectionCommand, CollectionHandler};
-pub use dump::{check_restorable, from_rdb, to_rdb};
+pub use dump::{from_payload, to_payload};
 pub use environment::Environment;
 pub use error::{CommandError, CommandResult, Failure};
 pub use execute::execute;

@@ -60,11 +60,9 @@ pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
 }
 
 /// Checks that the consumer names in the pending entries that one command stores do not take too much space
-/// in total. `consumers` yields the consumer name of each pending entry.
-pub(crate) fn check_pending_name_bytes<'a>(
-    consumers: impl Iterator<Item = &'a [u8]>,
-) -> Result<(), CommandError> {
-    if consumers.map(|name| repeated_name_bytes(name, 1)).sum::<usize>() > REPEATED_NAME_BYTES_MAX {
+/// in total. `bytes` is the sum of [`repeated_name_bytes`] over the consumers.
+pub(crate) fn check_pending_name_bytes(bytes: usize) -> Result<(), CommandError> {
+    if bytes > REPEATED_NAME_BYTES_MAX {
         return Err(CommandError::text(
             "ERR consumer name length times number of pending entries exceeds 64 MiB: use a shorter name, or fewer entries",
         ));

@@ -8,9 +8,10 @@
 use std::hint::black_box;
 
 use crc::{CRC_64_REDIS, Crc};
-use gyre_commands::{from_rdb, replace_args};
+use gyre_commands::{from_payload, replace_args};
 use gyre_fuzz::{Key, NOW, parts, split_args};
 use gyre_rdb::{AofReader, RdbReader};
+use gyre_storage::SpillSpace;
 use libfuzzer_sys::fuzz_target;
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
@@ -24,8 +25,8 @@ fuzz_target!(|input: &[u8]| {
     let (mut key, mut parts) = (Key::default(), parts(input));
     let content = parts.next().unwrap_or_default();
     let payload = [content, &CHECKSUM.checksum(content).to_le_bytes()].concat();
-    if let Ok(Ok(collection)) = gyre_rdb::restore(&payload, VALUE_BYTES_MAX).map(|value| from_rdb(value, NOW))
-    {
+    let (bytes, space) = (payload.len() as u64, &SpillSpace::default());
+    if let Ok(Ok(collection)) = from_payload(|| &payload[..], bytes, VALUE_BYTES_MAX, NOW, space) {
         let args = replace_args(false, None, collection);
         key.run_collection_command(b"gyre.replace", &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
     }

@@ -80,7 +80,7 @@ impl Key {
                 record.siblings(NOW),
                 CausalContext::of(record),
             ));
-            black_box(gyre_commands::to_rdb(&key_view(record, NOW, ACTOR)).as_ref().map(gyre_rdb::dump));
+            black_box(gyre_commands::to_payload(&key_view(record, NOW, ACTOR)));
         }
     }
 

@@ -16,7 +16,7 @@ pub(crate) fn put_value(out: &mut Vec<u8>, value: &Value) {
     put_header(out, value, item_count(value));
     put_items(out, value);
     if let Value::Stream(stream) = value {
-        stream::put_metadata(out, stream, stream.entries.len(), stream.entries.first().map(|first| first.id));
+        stream::put_metadata_and_groups(out, stream);
     }
 }
 

@@ -1,7 +1,7 @@
 //! A decoder and encoder for RDB, the format of Redis's dump files and `DUMP` payloads.
 //!
 //! The decoder reads RDB version 6 and later, which covers the output of Redis 3.2 and later, and of Valkey.
-//! Values that belong to Redis modules, and hashes with per-field expiry, cannot be represented as
+//! Arrays, and values of modules other than JSON and Bloom filters, cannot be represented as
 //! [`Value`]s. They are skipped and [reported](Unsupported). The encoder's output is readable by Redis 5 and
 //! later. Output that contains a stream needs Redis 7.0 or later, because older formats cannot hold all of a
 //! stream's metadata.
@@ -29,7 +29,7 @@ pub use error::{Error, Unsupported};
 pub use file::{DumpEntry, FileItem, LARGE_PAYLOAD_BYTES_MIN, RdbReader, RdbWriter};
 pub use modules::{BloomFilter, BloomLayer};
 pub use payload::{PayloadWriter, dump, dump_libraries, restore, restore_in_parts, restore_libraries};
-pub use stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamEntry, StreamValue};
+pub use stream::{ConsumerGroup, GroupItem, PendingEntry, StreamConsumer, StreamEntry, StreamValue};
 pub use value::Dialect;
 
 /// The value of a key.
@@ -53,8 +53,18 @@ pub enum Value {
 /// A hash field's name, value and expiry time in Unix milliseconds.
 pub type ExpiringField = (Vec<u8>, Vec<u8>, Option<u64>);
 
-/// Receives elements of a collection while the rest is being decoded. Without one, a value is decoded whole.
-type PartSink<'a> = Option<&'a mut dyn FnMut(Value)>;
+/// A part of a collection that is not in memory as a whole. The variants are in the order of the encoding.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Part {
+    /// Some of the elements, or some of the entries of a stream.
+    Elements(Value),
+    /// A stream without its entries and groups.
+    StreamMetadata(StreamValue),
+    Group(GroupItem),
+}
+
+/// Receives parts of a collection while the rest is being decoded. Without one, a value is decoded whole.
+type PartSink<'a> = Option<&'a mut dyn FnMut(Part)>;
 
 impl Value {
     /// Replaces the expiry time of each hash field that has one.

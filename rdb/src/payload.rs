@@ -9,7 +9,7 @@ use crate::encode::{self, VERSION};
 use crate::primitives;
 use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
-use crate::{Error, PartSink, Value, stream};
+use crate::{Error, Part, PartSink, Value, stream};
 
 /// The lowest RDB version number that denotes a Valkey format rather than a Redis format.
 const VALKEY_VERSION_MIN: u16 = 80;
@@ -56,13 +56,13 @@ pub(crate) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Encodes the `DUMP` payload of a collection that is not in memory as a whole. The caller splits the collection into
-/// *parts*, and passes all of them twice: first to [`PayloadWriter::measure`], and then to [`PayloadWriter::write`].
-/// Only the last part of a stream needs its metadata and groups.
+/// Encodes the `DUMP` payload of a collection from its [parts](Part), the first of which must be [`Part::Elements`]. The
+/// caller passes all of them twice: first to [`PayloadWriter::measure`], and then to [`PayloadWriter::write`].
 #[derive(Clone, Default)]
 pub struct PayloadWriter {
     item_count: usize,
-    payload_bytes: usize,
+    /// The size of the measured parts, and of a header with an item count of 0.
+    measured_bytes: usize,
     entry_count: usize,
     first_entry_id: Option<u128>,
     /// `None` until the first part is written.
@@ -70,41 +70,56 @@ pub struct PayloadWriter {
 }
 
 impl PayloadWriter {
-    /// Counts `part`. After the last part, returns the length of the payload in bytes.
-    pub fn measure(&mut self, part: &Value, is_last: bool) -> Option<usize> {
-        self.item_count += encode::item_count(part);
-        if let Value::Stream(stream) = part {
+    /// Counts `part`, and returns its encoded size in bytes.
+    pub fn measure(&mut self, part: &Part) -> usize {
+        let bytes = &mut Vec::new();
+        self.put_part(bytes, part, self.measured_bytes == 0);
+        self.measured_bytes += bytes.len();
+        if let Part::Elements(value) = part {
+            self.item_count += encode::item_count(value);
+        }
+        if let Part::Elements(Value::Stream(stream)) = part {
             self.entry_count += stream.entries.len();
             self.first_entry_id = self.first_entry_id.or(stream.entries.first().map(|first| first.id));
         }
-        // The length of the header is known only at the end.
-        let bytes = &mut Vec::new();
-        self.put_part(bytes, part, is_last, is_last);
-        self.payload_bytes += bytes.len();
-        is_last.then_some(self.payload_bytes + size_of::<u64>())
+        bytes.len()
     }
 
-    /// Appends the piece of the payload that corresponds to `part`.
-    pub fn write(&mut self, out: &mut Vec<u8>, part: &Value, is_last: bool) {
+    /// The length of the payload in bytes, once all parts have been measured.
+    pub fn payload_bytes(&self) -> u64 {
+        let count = &mut Vec::new();
+        primitives::put_length(count, self.item_count as u64);
+        (self.measured_bytes + count.len() - 1) as u64 + FOOTER_BYTES
+    }
+
+    /// Appends the piece of the payload that corresponds to `part`, and returns its size in bytes.
+    pub fn write(&mut self, out: &mut Vec<u8>, part: &Part) -> usize {
         let start = out.len();
-        self.put_part(out, part, self.checksum.is_none(), is_last);
-        let checksum = self.checksum.get_or_insert_with(|| CHECKSUM.digest());
-        checksum.update(out.split_at(start).1);
-        if is_last {
-            out.extend_from_slice(&checksum.clone().finalize().to_le_bytes());
-        }
+        self.put_part(out, part, self.checksum.is_none());
+        self.checksum.get_or_insert_with(|| CHECKSUM.digest()).update(out.split_at(start).1);
+        out.len() - start
     }
 
-    fn put_part(&self, out: &mut Vec<u8>, part: &Value, has_header: bool, is_last: bool) {
-        if has_header {
-            encode::put_header(out, part, self.item_count);
-        }
-        encode::put_items(out, part);
-        if is_last {
-            if let Value::Stream(stream) = part {
+    /// Appends the version and the checksum, after the last part.
+    pub fn finish(&mut self, out: &mut Vec<u8>) {
+        let mut checksum = self.checksum.take().expect("a part has been written");
+        checksum.update(&VERSION.to_le_bytes());
+        out.extend(VERSION.to_le_bytes());
+        out.extend(checksum.finalize().to_le_bytes());
+    }
+
+    fn put_part(&self, out: &mut Vec<u8>, part: &Part, is_first: bool) {
+        match part {
+            Part::Elements(value) => {
+                if is_first {
+                    encode::put_header(out, value, self.item_count);
+                }
+                encode::put_items(out, value);
+            }
+            Part::StreamMetadata(stream) => {
                 stream::put_metadata(out, stream, self.entry_count, self.first_entry_id);
             }
-            out.extend_from_slice(&VERSION.to_le_bytes());
+            Part::Group(item) => item.put(out),
         }
     }
 }
@@ -119,7 +134,8 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
 }
 
 /// Like [`restore`], but passes most elements of a large collection to `sink`, in order and a few at a time. The
-/// result has the last elements, and the metadata and first entry of a stream.
+/// result has the last elements, and the metadata, first entry, groups and consumers of a stream. Only `sink` receives
+/// its pending entries.
 ///
 /// `bytes_max` limits the total of all parts. `open` returns a reader for the payload, which has `payload_bytes` bytes.
 /// It is read twice, because its version and checksum are at the end.
@@ -127,7 +143,7 @@ pub fn restore_in_parts<R: Read>(
     open: impl Fn() -> R,
     payload_bytes: u64,
     bytes_max: u64,
-    sink: &mut dyn FnMut(Value),
+    sink: &mut dyn FnMut(Part),
 ) -> Result<Value, Error> {
     let content_bytes = payload_bytes.checked_sub(FOOTER_BYTES).ok_or(Error::Checksum)?;
     let mut source = Source::new(open(), 0);

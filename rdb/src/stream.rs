@@ -12,12 +12,14 @@
 //! only the values. Otherwise the content is a field count and the field-value pairs. The flag `DELETED`
 //! marks a deleted entry.
 
+mod group;
+
 use std::io::Read;
 
+pub use self::group::{ConsumerGroup, GroupItem, PendingEntry, StreamConsumer};
 use crate::packed::{Encoding, ListpackBuilder, PackedElement, PackedReader};
 use crate::source::Source;
-use crate::{Error, primitives};
-use crate::{PartSink, Value};
+use crate::{Error, Part, PartSink, Value, primitives};
 
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
@@ -62,39 +64,6 @@ pub struct StreamEntry {
     pub fields_and_values: Vec<Vec<u8>>,
 }
 
-/// A consumer group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConsumerGroup {
-    pub name: Vec<u8>,
-    /// The ID of the last delivered entry.
-    pub last_id: u128,
-    /// The number of entries that the group has read, if known.
-    pub entries_read: Option<u64>,
-    pub consumers: Vec<StreamConsumer>,
-    /// The pending entries list (delivered but not acknowledged), sorted by ID.
-    pub pending: Vec<PendingEntry>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamConsumer {
-    pub name: Vec<u8>,
-    /// The time of the consumer's last attempted read, as a Unix time in milliseconds.
-    pub seen_ms: u64,
-    /// The time of the consumer's last successful read, if known.
-    pub active_ms: Option<u64>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PendingEntry {
-    pub id: u128,
-    /// The owning consumer, as an index into [`ConsumerGroup::consumers`].
-    pub consumer: usize,
-    /// The time of the last delivery, as a Unix time in milliseconds.
-    pub delivered_ms: u64,
-    /// How many times the entry has been delivered.
-    pub delivery_count: u64,
-}
-
 fn make_id(ms: u64, sequence: u64) -> u128 {
     u128::from(ms) << 64 | u128::from(sequence)
 }
@@ -108,6 +77,12 @@ fn split_id(id: u128) -> (u64, u64) {
 fn read_id<R: Read>(source: &mut Source<R>) -> Result<u128, Error> {
     let ms = source.length()?;
     Ok(make_id(ms, source.length()?))
+}
+
+fn put_id(out: &mut Vec<u8>, id: u128) {
+    let (ms, sequence) = split_id(id);
+    primitives::put_length(out, ms);
+    primitives::put_length(out, sequence);
 }
 
 pub(crate) fn read<R: Read>(
@@ -125,7 +100,7 @@ pub(crate) fn read<R: Read>(
         if let (Some(sink), count @ 3..) = (&mut sink, stream.entries.len()) {
             let entries = Vec::from_iter(stream.entries.drain(1..count - 1));
             stream.entries_added += entries.len() as u64;
-            sink(Value::Stream(StreamValue { entries, ..StreamValue::default() }));
+            sink(Part::Elements(Value::Stream(StreamValue { entries, ..StreamValue::default() })));
         }
     }
     let _length = source.length()?;
@@ -136,7 +111,7 @@ pub(crate) fn read<R: Read>(
         stream.max_deleted_id = read_id(source)?;
         stream.entries_added = source.length()?;
     }
-    stream.groups = source.sequence(|source| read_group(source, version))?;
+    stream.groups = source.sequence(|source| group::read(source, version, &mut sink))?;
     if version >= EncodingVersion::Four {
         skip_idempotency_ids(source)?;
     }
@@ -216,64 +191,6 @@ fn read_entries<R: Read>(
     Ok(())
 }
 
-fn read_group<R: Read>(source: &mut Source<R>, version: EncodingVersion) -> Result<ConsumerGroup, Error> {
-    let (name, last_id) = (source.string()?, read_id(source)?);
-    let entries_read = if version >= EncodingVersion::Two { source.length()? } else { u64::MAX };
-    let mut pending = source.sequence(|source| {
-        let (id, delivered_ms) = (u128::from_be_bytes(source.array()?), u64::from_le_bytes(source.array()?));
-        source.charge(0)?;
-        Ok(PendingEntry { id, consumer: usize::MAX, delivered_ms, delivery_count: source.length()? })
-    })?;
-    pending.sort_by_key(|pending| pending.id);
-    let mut consumers = Vec::new();
-    for consumer in 0..source.length()? {
-        let (name, seen_ms) = (source.string()?, u64::from_le_bytes(source.array()?));
-        let active_ms =
-            if version >= EncodingVersion::Three { i64::from_le_bytes(source.array()?) } else { -1 };
-        consumers.push(StreamConsumer { name, seen_ms, active_ms: u64::try_from(active_ms).ok() });
-        for _ in 0..source.length()? {
-            let id = u128::from_be_bytes(source.array()?);
-            let pending_entry = pending.binary_search_by_key(&id, |pending| pending.id).ok();
-            let pending_entry = pending_entry.and_then(|index| pending.get_mut(index));
-            let pending_entry = pending_entry
-                .ok_or(Error::Malformed("a consumer's pending entry is missing from its group"))?;
-            pending_entry.consumer = usize::try_from(consumer).unwrap_or(usize::MAX);
-        }
-    }
-    if version >= EncodingVersion::Five {
-        // In Redis 8.8, a pending entry that a consumer has released belongs to no consumer. Gyre requires
-        // each pending entry to have a consumer, so such an entry is assigned to the group's first consumer.
-        // Other consumers can still claim the entry, because Redis gives it a delivery time that is long
-        // past.
-        for _ in 0..source.length()? {
-            let id = u128::from_be_bytes(source.array()?);
-            let pending_entry = pending.binary_search_by_key(&id, |pending| pending.id).ok();
-            if let Some(pending_entry) = pending_entry.and_then(|index| pending.get_mut(index)) {
-                pending_entry.consumer = 0;
-            }
-            if consumers.is_empty() {
-                consumers.push(StreamConsumer { name: Vec::new(), seen_ms: 0, active_ms: None });
-            }
-        }
-    }
-    if pending.iter().any(|pending| pending.consumer == usize::MAX) {
-        return Err(Error::Malformed("a group's pending entry has no consumer"));
-    }
-    Ok(ConsumerGroup {
-        name,
-        last_id,
-        entries_read: Some(entries_read).filter(|entries_read| *entries_read != u64::MAX),
-        consumers,
-        pending,
-    })
-}
-
-fn put_id(out: &mut Vec<u8>, id: u128) {
-    let (ms, sequence) = split_id(id);
-    primitives::put_length(out, ms);
-    primitives::put_length(out, sequence);
-}
-
 /// Appends the nodes that hold `entries`.
 pub(crate) fn put_nodes(out: &mut Vec<u8>, entries: &[StreamEntry]) {
     for node in split_into_nodes(entries) {
@@ -283,7 +200,14 @@ pub(crate) fn put_nodes(out: &mut Vec<u8>, entries: &[StreamEntry]) {
     }
 }
 
-/// Appends what follows the nodes in version 2 of the encoding, which is the version that Redis 7.0 writes.
+/// Appends what follows the nodes of `stream`.
+pub(crate) fn put_metadata_and_groups(out: &mut Vec<u8>, stream: &StreamValue) {
+    put_metadata(out, stream, stream.entries.len(), stream.entries.first().map(|first| first.id));
+    GroupItem::Count(stream.groups.len()).put(out);
+    stream.groups.iter().for_each(|group| group.put(out));
+}
+
+/// Appends what lies between the nodes and the groups in version 2 of the encoding, which Redis 7.0 writes.
 pub(crate) fn put_metadata(
     out: &mut Vec<u8>,
     stream: &StreamValue,
@@ -295,8 +219,6 @@ pub(crate) fn put_metadata(
     put_id(out, first_id.unwrap_or(0));
     put_id(out, stream.max_deleted_id);
     primitives::put_length(out, stream.entries_added);
-    primitives::put_length(out, stream.groups.len() as u64);
-    stream.groups.iter().for_each(|group| write_group(out, group));
 }
 
 /// Splits `entries` into stream nodes, each of which is stored as one listpack.
@@ -345,27 +267,4 @@ fn encode_node(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
         }
     }
     builder.finish()
-}
-
-fn write_group(out: &mut Vec<u8>, group: &ConsumerGroup) {
-    primitives::put_string(out, &group.name);
-    put_id(out, group.last_id);
-    primitives::put_length(out, group.entries_read.unwrap_or(u64::MAX));
-    primitives::put_length(out, group.pending.len() as u64);
-    for pending in &group.pending {
-        out.extend_from_slice(&pending.id.to_be_bytes());
-        out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
-        primitives::put_length(out, pending.delivery_count);
-    }
-    let mut pending_ids_by_consumer: Vec<Vec<u128>> = vec![Vec::new(); group.consumers.len()];
-    for pending in &group.pending {
-        pending_ids_by_consumer.get_mut(pending.consumer).into_iter().for_each(|ids| ids.push(pending.id));
-    }
-    primitives::put_length(out, group.consumers.len() as u64);
-    for (consumer, ids) in group.consumers.iter().zip(pending_ids_by_consumer) {
-        primitives::put_string(out, &consumer.name);
-        out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-        primitives::put_length(out, ids.len() as u64);
-        ids.iter().for_each(|id| out.extend_from_slice(&id.to_be_bytes()));
-    }
 }

@@ -5,7 +5,7 @@ use std::io::Read;
 use crate::packed::{Encoding, PackedElement, PackedReader, parse_score};
 use crate::source::Source;
 use crate::stream::{self, EncodingVersion};
-use crate::{Error, PartSink, Unsupported, Value, modules};
+use crate::{Error, Part, PartSink, Unsupported, Value, modules};
 
 const INVALID_QUICKLIST_NODE: Error = Error::Malformed("invalid quicklist node");
 
@@ -129,7 +129,7 @@ fn read_items<R: Read, I: IntoIterator>(
             || !elements.is_empty() && part_start - source.remaining_bytes >= PART_BYTES;
         if let Some(sink) = sink.as_mut().filter(|_| is_full) {
             part_start = source.remaining_bytes;
-            sink(to_value(std::mem::take(&mut elements)));
+            sink(Part::Elements(to_value(std::mem::take(&mut elements))));
         }
         elements.extend(read_item(source)?);
     }

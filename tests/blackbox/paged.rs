@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use gyre_rdb::{ConsumerGroup, PendingEntry, StreamConsumer, StreamValue, Value};
+
 use crate::support::client::encode_line;
 use crate::support::cluster::peer_bytes;
 use crate::support::{Client, Cluster, Node, Reply, eventually_equals};
@@ -407,6 +409,35 @@ fn all_entries_and_pending_entries_of_a_large_stream_are_listed_in_bounded_memor
     let Reply::Bulk(payload) = client.run("DUMP s") else { panic!("no payload") };
     assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &payload]), Reply::ok());
     assert_eq!(client.run("XPENDING copy g"), client.run("XPENDING s g"));
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
+fn pending_entries_larger_than_the_memory_are_restored_and_dumped_in_bounded_memory() {
+    let consumers =
+        Vec::from_iter((0..3).map(|name| StreamConsumer { name: vec![name], seen_ms: 1, active_ms: None }));
+    let entry = |(id, consumer)| PendingEntry { id, consumer, delivered_ms: 1, delivery_count: 1 };
+    let pending = (1..=600_000).zip((0..3).cycle()).map(entry).collect();
+    let groups =
+        vec![ConsumerGroup { name: b"g".to_vec(), last_id: 0, entries_read: None, consumers, pending }];
+    let payload = gyre_rdb::dump(&Value::Stream(StreamValue { groups, ..StreamValue::default() }));
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    assert_eq!(client.call(&[b"RESTORE", b"s", b"0", &payload]), Reply::ok());
+    assert!(client.run("DUMP s") == Reply::Bulk(payload));
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
+fn a_pop_of_many_large_elements_does_not_hold_them_in_memory() {
+    const LEN: usize = 400;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let (mut client, large_value) = (cluster.client(0), |number| value(number).repeat(150));
+    for number in 0..LEN {
+        client.run(&format!("RPUSH list {}", large_value(number))).integer();
+    }
+    let popped = client.run(&format!("LPOP list {}", LEN - 1)).array();
+    assert!(popped.into_iter().map(Reply::text).eq((0..LEN - 1).map(large_value)));
     assert_bounded_memory(&cluster);
 }
 

@@ -4,17 +4,16 @@
 use std::io::{self, Read};
 
 use gyre_protocol::{Args, OwnedArgs, Reply};
-use gyre_rdb::{Error, Value};
+use gyre_rdb::Value;
 use gyre_storage::{SpillSpace, UnixMillis, ValueView};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::bloom::filter::Filter;
-use crate::dump::{CollectionBuilder, check_restorable, long_dump_reply, to_rdb};
+use crate::dump::{Decoded, from_payload, long_dump_reply, to_payload};
 use crate::environment::{offload, read_pages};
-use crate::error::{CommandError, CommandResult, text_error};
+use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
-use crate::multi_key::NewCollection;
 use crate::operation::{Rmw, RmwReply, SetCondition};
 use crate::replace::replace;
 use crate::spec::key_spec::key;
@@ -48,8 +47,6 @@ const KEY_EXISTS: CommandError = CommandError::text("BUSYKEY Target key name alr
 const BAD_TTL: CommandError = CommandError::text("ERR Invalid TTL value, must be >= 0");
 const BAD_IDLE_TIME: CommandError = CommandError::text("ERR Invalid IDLETIME value, must be >= 0");
 const BAD_FREQUENCY: CommandError = CommandError::text("ERR Invalid FREQ value, must be >= 0 and <= 255");
-const BAD_CHECKSUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
-const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 
 /// The type byte with which a `DUMP` payload begins if it holds a string.
 const STRING_TYPE: u8 = 0;
@@ -62,9 +59,6 @@ const EXPANDED_BYTES_BASE: usize = 32 << 20;
 
 /// A larger payload of a collection is decoded on a disk thread.
 const INLINE_PAYLOAD_BYTES_MAX: usize = 128 << 10;
-
-/// A decoded payload: a collection, or else a string.
-type Decoded = Result<NewCollection, Vec<u8>>;
 
 /// `DUMP key`.
 async fn dump(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
@@ -85,9 +79,8 @@ pub async fn dump_record(
 ) -> CommandResult {
     let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
-    let encode = |value: Value| Reply::Bulk(gyre_rdb::dump(&value));
     if let Some(text) = ValueView::text(view) {
-        return Ok(encode(Value::String(text.into_owned())));
+        return Ok(Reply::Bulk(gyre_rdb::dump(&Value::String(text.into_owned()))));
     }
     // A Bloom filter is stored without its empty blocks.
     let key = collection_of(&record, cx);
@@ -102,7 +95,7 @@ pub async fn dump_record(
         );
     }
     let (_copy, collection) = (Footprint::for_paged_copy(cx, &record)?, collection_of(&record, cx));
-    read_pages(cx, &[], move |_| Ok(to_rdb(&collection).map_or(Reply::Null, encode))).await
+    read_pages(cx, &[], move |_| Ok(to_payload(&collection).map_or(Reply::Null, Reply::Bulk))).await
 }
 
 /// The options of `RESTORE`. `IDLETIME` and `FREQ` are validated and then ignored.
@@ -234,27 +227,11 @@ fn decode(
     now: UnixMillis,
     space: &SpillSpace,
 ) -> Result<Decoded, CommandError> {
-    let mut builder = CollectionBuilder::new(space, now);
     let open = || {
         let prefix = args.spilled_prefix.as_ref().map(|prefix| prefix.open());
         prefix.unwrap_or_else(|| Box::new(io::empty())).chain(args.get(3))
     };
-    match gyre_rdb::restore_in_parts(open, payload_bytes(args) as u64, bytes_max, &mut |part| {
-        drop(builder.add(part));
-    }) {
-        Err(Error::TooLarge { bytes_max }) => Err(text_error(format!(
-            "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
-        ))),
-        Ok(last_part) => match check_restorable(&last_part).map(|()| builder.finish(last_part))? {
-            Ok(collection) if collection.elements.len() == 0 => Err(BAD_DATA),
-            decoded => Ok(decoded),
-        },
-        Err(Error::Unsupported(value)) => {
-            Err(text_error(format!("ERR Bad data format: Gyre does not support {value}")))
-        }
-        Err(Error::Checksum) => Err(BAD_CHECKSUM),
-        _ => Err(BAD_DATA),
-    }
+    from_payload(open, payload_bytes(args) as u64, bytes_max, now, space)
 }
 
 /// The maximum memory that the decoded payload may take. The limit is lower for a collection than for a

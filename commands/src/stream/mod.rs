@@ -45,7 +45,7 @@ use crate::spec::{CommandSpec, Group, Handler, Traits};
 use id::{Id, RequestedId};
 use state::{KIND, StreamHeader, stream_exists};
 
-pub(crate) use dump::{from_rdb, to_rdb};
+pub(crate) use dump::{PendingJoin, entries_to_rdb, from_rdb, metadata_parts};
 pub use multi_key::{HAS_NEW_ENTRIES, NEWEST_ENTRY};
 pub use read::StreamReadRequest;
 

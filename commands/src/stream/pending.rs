@@ -269,7 +269,7 @@ fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let ids: Vec<Id> = remaining_args.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
     claim_options.parse_options(key, remaining_args.get(ids.len()..).unwrap_or_default())?;
     check_group_or_consumer_name(consumer)?;
-    check_pending_name_bytes(ids.iter().map(|_| *consumer))?;
+    check_pending_name_bytes(gyre_storage::repeated_name_bytes(consumer, ids.len()))?;
     if !claim_options.is_just_id {
         let reply_bytes =
             |entry: &Element| entry.value().len() + fields_and_values(entry).count() * size_of::<Reply>();

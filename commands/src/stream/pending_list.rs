@@ -54,7 +54,7 @@ pub(super) struct PendingEntry {
 }
 
 impl PendingEntry {
-    fn decode(element: &Element) -> PendingEntry {
+    pub(super) fn decode(element: &Element) -> PendingEntry {
         let mut reader = VarintReader(element.value());
         PendingEntry {
             id: Id(element.pending_entry_id()),
@@ -114,14 +114,18 @@ impl Group {
     /// Creates a pending entry for `consumer` outside the normal order of delivery, as `XCLAIM FORCE` does.
     /// The caller must store it with [`PendingEntry::write`].
     pub(super) fn new_pending(&self, key: &KeyView, id: Id, consumer: &[u8]) -> PendingEntry {
-        let element_id = self.pending_element_id(id, SHARED_RANK);
         PendingEntry {
-            id,
-            element_id,
             delivered_ms: key.now().0,
             delivery_count: 1,
             consumer: consumer.to_vec(),
+            ..self.blank_pending(id)
         }
+    }
+
+    /// Like [`Group::new_pending`], with neither a delivery nor a consumer.
+    pub(super) fn blank_pending(&self, id: Id) -> PendingEntry {
+        let element_id = self.pending_element_id(id, SHARED_RANK);
+        PendingEntry { id, element_id, delivered_ms: 0, delivery_count: 0, consumer: Vec::new() }
     }
 
     /// Makes the entries `ids` pending for `consumer`, and adds them to the delivery history. The caller must

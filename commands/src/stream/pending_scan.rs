@@ -1,5 +1,7 @@
 //! Lists any number of pending entries in bounded memory.
 
+use std::borrow::Borrow;
+
 use gyre_protocol::Reply;
 use gyre_storage::{Element, Version};
 
@@ -24,17 +26,18 @@ pub(super) const WITHOUT_CONSUMER: RangeFormat = RangeFormat::Array(|item| {
 
 /// The pending entries of `consumer`, or of the whole group, from `start_id` on.
 pub(super) fn scan_pending(
-    key: &KeyView,
-    group: &Group,
-    consumer: Option<&[u8]>,
+    key: impl Borrow<KeyView>,
+    group: impl Borrow<Group>,
+    consumer: Option<impl AsRef<[u8]>>,
     start_id: Id,
 ) -> impl Iterator<Item = PendingEntry> {
     let (mut next_id, mut batch_len) = (Some(start_id), 2);
     let batches = std::iter::from_fn(move || {
+        let (key, group) = (key.borrow(), group.borrow());
         let (start_id, snapshot) = (next_id?, key.is_paged().then(|| key.clone()));
         let key = snapshot.as_ref().unwrap_or(key);
         batch_len = BATCH_LEN_MAX.min(2 * batch_len);
-        let mut batch = match consumer {
+        let mut batch = match consumer.as_ref().map(AsRef::as_ref) {
             Some(consumer) => Vec::from_iter(group.pending_of(key, consumer, start_id).take(batch_len + 1)),
             None => Vec::from_iter(group.all_pending(key, start_id).take(batch_len + 1)),
         };

@@ -2,7 +2,7 @@
 //! so they override everything that has happened since the backup.
 
 use gyre_commands::rmw::key_view;
-use gyre_commands::{glob, to_rdb};
+use gyre_commands::{glob, to_payload};
 use gyre_storage::{KeyRef, Record, UnixMillis};
 use redis::{Connection, RedisResult};
 
@@ -92,15 +92,11 @@ pub(super) fn roll_back(
 }
 
 fn dump(name: &[u8], record: &Record, now: UnixMillis) -> Option<DumpedKey> {
-    let value = match record.view(now)?.text() {
-        Some(text) => gyre_rdb::Value::String(text.into_owned()),
-        None => to_rdb(&key_view(record, now, 0))?,
+    let payload = match record.view(now)?.text() {
+        Some(text) => gyre_rdb::dump(&gyre_rdb::Value::String(text.into_owned())),
+        None => to_payload(&key_view(record, now, 0))?,
     };
-    Some(DumpedKey {
-        name: name.to_vec(),
-        expiry_ms: record.expiry(now).map(|at| at.0),
-        payload: gyre_rdb::dump(&value),
-    })
+    Some(DumpedKey { name: name.to_vec(), expiry_ms: record.expiry(now).map(|at| at.0), payload })
 }
 
 /// Gives `key` the siblings of `record`, which a `DUMP` payload cannot hold. Returns whether it had others.

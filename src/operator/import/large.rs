@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use gyre_rdb::Value;
+use gyre_rdb::{Part, Value};
 use redis::{Cmd, Connection, RedisResult};
 
 use crate::worker::node::wall_us;
 
 /// A smaller `DUMP` payload always fits in one `RESTORE`.
 pub(super) const PAYLOAD_BYTES_MIN: usize = gyre_rdb::LARGE_PAYLOAD_BYTES_MIN;
-/// `RESTORE` needs memory for several copies of its payload, so the payload is limited to this share of `memory`.
+/// A node may have to keep the payload of `RESTORE` in memory, so the payload is limited to this share of `memory`.
 const MEMORY_DIVISOR: usize = 4;
 /// The approximate size of the commands in one round trip.
 const PIPELINE_BYTES: usize = 256 << 10;
@@ -58,7 +58,7 @@ impl LargeCollection {
     /// Returns `false` if the value can be written only by `RESTORE`.
     fn add_elements(&self, connection: &mut Connection, key: &str) -> RedisResult<bool> {
         let (mut pipeline, mut bytes, mut result) = (redis::pipe(), 0, Ok(true));
-        let mut add = |part: Value, is_last: bool| {
+        let mut add = |part: Part, is_last: bool| {
             let Some(commands) = add_commands(key, &part).filter(|_| matches!(result, Ok(true))) else {
                 return result.iter_mut().for_each(|is_written| *is_written = false);
             };
@@ -80,7 +80,7 @@ impl LargeCollection {
         ) else {
             return Ok(false);
         };
-        add(last_part, true);
+        add(Part::Elements(last_part), true);
         result
     }
 
@@ -109,7 +109,8 @@ impl LargeCollection {
 }
 
 /// The command that adds the elements of `part` to `key`.
-fn add_commands(key: &str, part: &Value) -> Option<Vec<Cmd>> {
+fn add_commands(key: &str, part: &Part) -> Option<Vec<Cmd>> {
+    let Part::Elements(part) = part else { return None };
     let mut command = Cmd::new();
     match part {
         Value::List(values) => command.arg("RPUSH").arg(key).arg(values),
