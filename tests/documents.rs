@@ -1,5 +1,5 @@
 //! Checks that everything the documentation references exists: linked pages, headings and files, source
-//! paths, and metrics.
+//! paths, tests, and metrics.
 #![allow(clippy::unwrap_used, reason = "a file that cannot be read should fail the test")]
 
 use std::fs;
@@ -82,6 +82,20 @@ fn referenced_source_paths_exist() {
 }
 
 #[test]
+fn referenced_tests_exist() {
+    let mut missing = Vec::new();
+    for page in files_with_extension(&root(), "md") {
+        let text = fs::read_to_string(&page).unwrap();
+        for (name, path) in test_references(&text) {
+            if !fs::read_to_string(root().join(path)).unwrap().contains(&format!("fn {name}(")) {
+                missing.push(format!("{}: {name} in {path}", page.display()));
+            }
+        }
+    }
+    assert!(missing.is_empty(), "\n{}", missing.join("\n"));
+}
+
+#[test]
 fn referenced_metrics_are_exported() {
     let sources: String = files_with_extension(&root().join("src"), "rs")
         .iter()
@@ -136,6 +150,15 @@ fn source_paths(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2).filter(is_source_path)
 }
 
+/// The name and the path of each Rust test in the table of guarantees, if the page has one.
+fn test_references(text: &str) -> Vec<(&str, &str)> {
+    let table = text.split_once("| Guarantee | Test |").map_or("", |(_, table)| table);
+    let is_rust = |path| Path::new(path).extension().is_some_and(|extension| extension == "rs");
+    let parts = Vec::from_iter(table.split('`'));
+    let references = parts.array_windows().filter(|[_, between, path]| *between == " in " && is_rust(*path));
+    references.map(|&[name, _, path]| (name, path)).collect()
+}
+
 /// The metric names in `text`.
 fn metric_names(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("gyre_"))
@@ -181,4 +204,6 @@ fn missing_references_are_detected() {
     assert_eq!(metric_names(text).collect::<Vec<_>>(), ["gyre_peer_up"]);
     let text = "`src/a.rs`\n```\nsrc/b\n```\n`src/c d`, `srcs/e`, `cluster/f/`";
     assert_eq!(source_paths(text).collect::<Vec<_>>(), ["src/a.rs", "cluster/f/"]);
+    let text = "`a` in `b.rs`\n| Guarantee | Test |\n| `c` in `MULTI` | `d` in `e.rs` |";
+    assert_eq!(test_references(text), [("d", "e.rs")]);
 }

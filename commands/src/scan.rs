@@ -153,7 +153,7 @@ impl<'a> ElementScanOptions<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use proptest::prelude::*;
 
@@ -185,22 +185,22 @@ mod tests {
         Keyspace::default().check(lines);
     }
 
-    /// Runs one `SSCAN` call, adds the members in its reply to `returned_members`, and returns the next
+    /// Runs one `SSCAN` call, counts the members of its reply in `returned_members`, and returns the next
     /// cursor.
     fn scan_once(
         set: &mut KeyView,
         cursor: &str,
         count: usize,
-        returned_members: &mut BTreeSet<Vec<u8>>,
+        returned_members: &mut BTreeMap<Vec<u8>, usize>,
     ) -> String {
         let reply = run(set, &format!("sscan {cursor} count {count}"));
         let Ok(Reply::Array(parts)) = reply else { panic!("{reply:?}") };
         let [Reply::Bulk(cursor), Reply::Array(members)] = parts.as_slice() else { panic!("{parts:?}") };
         assert!(members.len() <= count.max(SINGLE_CALL_LEN_MAX));
-        returned_members.extend(members.iter().map(|member| match member {
-            Reply::Bulk(name) => name.clone(),
-            _ => panic!("{member:?}"),
-        }));
+        for member in members {
+            let Reply::Bulk(name) = member else { panic!("{member:?}") };
+            *returned_members.entry(name.clone()).or_default() += 1;
+        }
         String::from_utf8(cursor.clone()).unwrap()
     }
 
@@ -215,7 +215,7 @@ mod tests {
             }
             let mut always_present: BTreeSet<Vec<u8>> =
                 set.iter(ElementKind::Set, 0).map(|member| member.name().to_vec()).collect();
-            let (mut cursor, mut returned_members) = ("0".to_owned(), BTreeSet::new());
+            let (mut cursor, mut returned_members) = ("0".to_owned(), BTreeMap::new());
             let mut changes = changes.into_iter();
             loop {
                 cursor = scan_once(&mut set, &cursor, count, &mut returned_members);
@@ -232,7 +232,7 @@ mod tests {
                     }
                 }
             }
-            prop_assert!(always_present.is_subset(&returned_members));
+            prop_assert!(always_present.iter().all(|name| returned_members.get(name) == Some(&1)));
         }
     }
 
@@ -244,7 +244,7 @@ mod tests {
         }
         let cursors: Vec<u128> = set.iter(ElementKind::Set, 0).map(cursor_of).collect();
         assert!(cursors.is_sorted() && cursors.iter().all(|cursor| *cursor < 1 << 52));
-        let mut returned_members = BTreeSet::new();
+        let mut returned_members = BTreeMap::new();
         assert_eq!(scan_once(&mut set, "0", 10, &mut returned_members), cursors[10].to_string());
         assert_eq!(returned_members.len(), 10);
         assert_eq!(scan_once(&mut set, "18446744073709551615", 10, &mut returned_members), "0");

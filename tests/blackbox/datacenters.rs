@@ -273,3 +273,16 @@ fn bulk_writes_and_transactions_larger_than_the_queue_appear_as_a_whole() {
     run(&mut east, "MULTI; COPY list copy; RENAME list moved; EXEC");
     expect_atomic_change("LLEN list; LLEN copy; LLEN moved", [20_000, 0, 0], [0, 20_000, 20_000]);
 }
+
+#[test]
+fn a_write_at_each_quorum_is_visible_to_the_next_local_read_in_another_datacenter() {
+    let cluster = start(1, &["--wan-delay-ms", "40"]);
+    let [mut east, mut west] = [0, 1].map(|node| cluster.client(node));
+    run(&mut east, "CONSISTENCY EACH_QUORUM");
+    for (write, read) in
+        [("SET a 1", "GET a"), ("INCR b", "GET b"), ("HSET c f 1", "HGET c f"), ("MSET d 1 e 1", "GET e")]
+    {
+        run(&mut east, write);
+        assert_eq!(west.run(read), Reply::bulk("1"), "{write}");
+    }
+}

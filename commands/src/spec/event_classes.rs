@@ -95,6 +95,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn subkey_events_name_the_changed_fields() {
+        let messages = |key: &[u8]| {
+            NotificationFlags::parse("STIVh").unwrap().messages((0, key), "hset", &[b"a", b"bb"])
+        };
+        let expected = [
+            ("__subkeyspace@0__:key", "hset|1:a,2:bb"),
+            ("__subkeyevent@0__:hset", "3:key|1:a,2:bb"),
+            ("__subkeyspaceitem@0__:key\na", "hset"),
+            ("__subkeyspaceitem@0__:key\nbb", "hset"),
+            ("__subkeyspaceevent@0__:hset|key", "1:a,2:bb"),
+        ];
+        assert_eq!(messages(b"key"), expected.map(|(channel, payload)| (channel.into(), payload.into())));
+        assert_eq!(messages(b"k\ney").len(), 3, "the channel of a field would be ambiguous");
+    }
+
+    #[test]
     fn flags_are_formatted_as_in_redis() {
         for (text, expected) in
             [("", ""), ("gKE", "gKE"), ("$lshzxeKE", "$lshzxeKE"), ("KmA", "AKm"), ("EnAg", "AnE")]
