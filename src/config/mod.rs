@@ -32,6 +32,7 @@ use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::repair::{REPAIR_INTERVAL_DEFAULT, REPAIR_RATE_DEFAULT};
+use gyre_cluster::ring::VNODES_DEFAULT;
 use gyre_cluster::sweep::SWEEP_INTERVAL_DEFAULT;
 use gyre_cluster::time::millis;
 use gyre_cluster::tombstone_gc::GRACE_DEFAULT;
@@ -333,7 +334,7 @@ impl Default for Config {
             request_timeout_ms: 5_000,
             stall_timeout_ms: 800,
             script_timeout_ms: 60_000,
-            vnodes: 150,
+            vnodes: VNODES_DEFAULT as usize,
             bootstrap_settle_ms: 500,
             slowlog_log_slower_than_micros: 10_000,
             slowlog_max_len: 128,

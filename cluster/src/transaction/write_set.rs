@@ -234,11 +234,6 @@ impl WriteSet {
         Ok(())
     }
 
-    /// The total size of the rows that the transaction has written, in bytes.
-    pub fn written_bytes(&self) -> usize {
-        self.written_bytes
-    }
-
     /// The memory that the transaction's writes take, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.written_bytes + self.copied_page_bytes

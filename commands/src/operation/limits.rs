@@ -4,9 +4,6 @@
 //! On disk, the row key of each element of a collection contains the collection's name. A write therefore
 //! stores one copy of the name for every element, and a small request with a long name could cause a huge
 //! write.
-//!
-//! A key that was written before the limits were introduced can still be read and deleted, even if it exceeds
-//! them.
 
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, KeyRef, REPEATED_NAME_BYTES_MAX, Version, repeated_name_bytes,

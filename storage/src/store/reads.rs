@@ -50,16 +50,7 @@ impl Store {
 
     /// Like [`Store::load`], but the record is never paged: all elements of a large collection are read into memory.
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        self.read_resident(key, true)
-    }
-
-    /// Like [`Store::read`], but may omit a long string's value. For callers that need only the versions.
-    pub fn read_versions(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        self.read_resident(key, false)
-    }
-
-    fn read_resident(&self, key: KeyRef<'_>, with_string: bool) -> Result<Record, StorageError> {
-        let record = self.read_unless_large(key, with_string)?.filter(|record| !record.is_paged());
+        let record = self.read_unless_large(key, true)?.filter(|record| !record.is_paged());
         let record = record.map_or_else(|| self.read_rows(key), Ok)?;
         self.incomplete_slots.check(iter::once(key.slot())).map(|()| record)
     }

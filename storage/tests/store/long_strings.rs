@@ -43,7 +43,7 @@ fn long_strings_are_read_like_short_ones(disk: &Disk) {
         let key = [b'k', hlc as u8];
         commit(&store, &[set(&key, hlc, &value), set(&[key[0], key[1], 0], hlc, b"neighbor")]);
         assert!(has_value(&store, &key, &value), "{bytes} bytes");
-        let record_without_value = store.read_versions(KeyRef::new(0, &key)).unwrap();
+        let record_without_value = store.read_unless_large(KeyRef::new(0, &key), false).unwrap().unwrap();
         assert_eq!(record_without_value.digest(), read(&store, &key).digest());
         assert!(has_value(&store, &key, &value), "a record that lacks its value must not be cached");
     }
