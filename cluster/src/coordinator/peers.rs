@@ -10,8 +10,8 @@
 //! timeout](super::CoordinatorConfig::stall_timeout) while another peer is still responding. The stalled peer
 //! then counts as unresponsive. If no peer responds, this node may be the one that is partitioned, or all
 //! peers may share one slow disk. In that case, peers are skipped only after the full stall timeout.
-//! Operations already in flight stop waiting for the peer after the full stall timeout. The peer is used
-//! again as soon as anything arrives from it.
+//! Operations already in flight stop waiting for the peer after the full stall timeout, except for reads
+//! that have a quorum without it. The peer is used again as soon as anything arrives from it.
 //!
 //! If this worker was itself paused, for example because its process was suspended, all its links appear to
 //! have stalled. The worker therefore measures stalls from the time at which it resumed. A pause has a second
@@ -24,7 +24,7 @@ use std::time::Duration;
 use super::Coordinator;
 use super::context::CoordinatorState;
 use super::hint_holders::HintHolders;
-use super::operation::{Response, ResponseBody};
+use super::operation::{AnyOperation, Response, ResponseBody};
 use super::replicas::Replicas;
 use super::shell::Shell;
 use crate::gossip::StoreHealth;
@@ -331,10 +331,11 @@ impl Coordinator {
         );
         let timed_out = peers_stalled_for(timed_out_after, &env.peers.timed_out);
         env.peers.has_pending_stall = timed_out.len() < stalls.len();
+        let newly_unresponsive = Vec::from_iter(
+            unresponsive.iter().copied().filter(|peer| !env.peers.unresponsive.contains(peer)),
+        );
         if unresponsive != env.peers.unresponsive {
-            let newly_unresponsive =
-                unresponsive.iter().filter(|peer| !env.peers.unresponsive.contains(peer)).count();
-            env.statistics.times_marked_unresponsive += newly_unresponsive as u64;
+            env.statistics.times_marked_unresponsive += newly_unresponsive.len() as u64;
             env.peers.unresponsive = unresponsive;
             env.update_live();
         }
@@ -343,6 +344,21 @@ impl Coordinator {
         // an operation that was waiting for a lock may have contacted the peer since the previous check.
         for peer in timed_out {
             self.stop_waiting_for(shell, now, peer);
+        }
+        for peer in newly_unresponsive {
+            self.skip_in_reads(shell, now, peer);
+        }
+    }
+
+    /// Stops the reads that already have a quorum from waiting for `peer`, which a new read would skip too.
+    fn skip_in_reads(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
+        for op in self.operations.ids() {
+            if let Some(AnyOperation::Read(read)) = self.operations.operation(op)
+                && read.is_waiting_beyond_quorum()
+            {
+                let peer_lost = Response { from: peer, round: 0, body: ResponseBody::PeerLost };
+                self.drive(shell, now, op, |operation, cx| operation.on_response(cx, peer_lost));
+            }
         }
     }
 

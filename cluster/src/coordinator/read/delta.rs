@@ -58,10 +58,9 @@ impl ReadRound {
     fn can_repair_by_deltas(&self, cx: &Context<'_>) -> bool {
         let local =
             self.replicas.owner_index_of(cx.env.config.node).and_then(|index| self.replies.get(index));
-        let failed = self.mask(|reply| matches!(reply, ReplicaReply::Failed));
         !self.must_fetch_whole
             && local.is_some_and(|local| !matches!(local, ReplicaReply::Failed))
-            && self.quorum.is_met_with(self.replicas.live_owners() & !failed)
+            && self.quorum.is_met_with(self.usable_owners())
     }
 
     /// The error for a read whose quorum needs a fallback, if the collection is too large to copy there.
@@ -69,7 +68,7 @@ impl ReadRound {
         let local = self.local_record(cx).filter(|local| local.is_repaired_by_deltas())?;
         let bytes_max =
             cx.env.config.spill_space.buffer_bytes().saturating_mul(COPIED_BUFFERS_MAX).max(COPIED_BYTES_MAX);
-        let owners = self.replicas.live_owners() & !self.mask(|reply| matches!(reply, ReplicaReply::Failed));
+        let owners = self.usable_owners();
         (local.bytes() > bytes_max && !self.quorum.is_met_with(owners)).then(|| match cx.key.projection {
             Projection::WholeIfReady => Failure::LargeCollection,
             _ => Failure::Unavailable { needed: self.quorum.needed(), alive: owners.count_ones() as usize },

@@ -63,7 +63,7 @@ impl ReadRound {
             return false;
         };
         if self.depends_on_fallback_rows() {
-            if !self.quorum.is_met_with(self.replicas.live_owners()) {
+            if !self.quorum.is_met_with(self.usable_owners()) {
                 return false;
             }
             if self.request_fallback_rows(cx) {

@@ -8,7 +8,7 @@
 
 use gyre_storage::{Elements, KeyRef, Record};
 
-use super::{ReadRound, ReplicaReply};
+use super::{ReadPhase, ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
 use crate::ring::bit;
 
@@ -31,10 +31,22 @@ impl ReadRound {
         record.is_some_and(|record| self.fallback_records().any(|(_, rows)| !covers(record, rows, key)))
     }
 
+    /// Whether a quorum of owners has replied, and the read waits for further nodes only because an owner may be stale.
+    pub(crate) fn is_waiting_beyond_quorum(&self) -> bool {
+        matches!(self.phase, ReadPhase::GatherReplies)
+            && !self.is_quorum_met_by(ReplicaReply::has_arrived)
+            && self.quorum.is_met_with(self.mask(ReplicaReply::has_arrived) & self.replicas.live_owners())
+    }
+
+    /// The mask of the owners that were alive when the read began, and have not failed since.
+    pub(super) fn usable_owners(&self) -> u16 {
+        self.replicas.live_owners() & !self.mask(|reply| matches!(reply, ReplicaReply::Failed))
+    }
+
     /// Whether the quorum can be met only with the reply of a fallback that has rows of the key.
     pub(super) fn depends_on_fallback_rows(&self) -> bool {
         let with_rows = self.mask(|reply| reply.has_arrived() && !reply.has_no_rows());
-        let owners = self.replicas.live_owners();
+        let owners = self.usable_owners();
         with_rows & !owners != 0
             && !self.quorum.is_met_with(self.replicas.countable_replies(owners, !with_rows))
     }

@@ -233,3 +233,17 @@ fn a_row_that_only_the_fallback_has_is_repaired_without_sending_the_fallback_the
     assert_eq!(harness.outcome(tag), Outcome::Record(hash(0..101)));
     assert_eq!(contacted_peers(&harness), [0; 0]);
 }
+
+#[test]
+fn a_read_of_a_large_collection_fetches_the_rows_of_a_hint_holder_once_the_up_to_date_replica_has_failed() {
+    let (mut harness, [stale, up_to_date_replica], [hint_holder, _]) = harness();
+    harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[stale]));
+    harness.shell.record = Some(hash(0..100));
+    let tag = harness.read(QUORUM);
+    harness.disconnect(up_to_date_replica);
+    harness.reply_as_replica(stale, &hash(0..100));
+    harness.reply_as_replica(hint_holder, &hash(0..1));
+    assert!(harness.pending_requests(stale).is_empty(), "another round of digests cannot match");
+    harness.reply_as_replica(hint_holder, &hash(0..1));
+    assert!(matches!(harness.outcome(tag), Outcome::Record(_)));
+}
