@@ -5,6 +5,7 @@
 //! A batch is *contended* if its requests have conflicted in an earlier batch. A batch that keeps conflicting
 //! makes a *priority claim* on its keys, so that other writers wait for it.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::rc::Rc;
@@ -12,13 +13,15 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{Either, join_all, select};
+use gyre_cluster::coordinator::CommitRequest;
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{Levels, RequestId};
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_protocol::Reply;
 
 use crate::attempt::{Attempt, Interruption, ReadSource};
-use crate::host::{CommitRequest, Host};
+use crate::contention::independent_groups;
+use crate::host::Host;
 use crate::request::{Batching, Request};
 
 /// A batch that keeps conflicting is retried for at least this long.
@@ -32,9 +35,9 @@ const CONFLICTS_BEFORE_READ_ALL: usize = 2;
 const ATTEMPT_DURATION_MAX: Duration = Duration::from_millis(10);
 /// An attempt starts no further transaction once its rows and replies have this size.
 const ATTEMPT_BYTES_MAX: usize = 1 << 20;
-/// If the commands of requests with different keys take longer than this, the batch is canceled and split, so
-/// that one slow transaction does not delay unrelated clients.
-const SHARED_DURATION_MAX: Duration = Duration::from_millis(50);
+/// If a [shared](is_shared) batch runs its commands, waits for locks or retries for longer than this, it is canceled
+/// and split, so that one slow transaction does not delay unrelated clients.
+pub(crate) const SHARED_DURATION_MAX: Duration = Duration::from_millis(50);
 /// A script's reads are first [revalidated](Attempt::revalidate) after this long. The delay doubles with each
 /// retry, so that a slow script eventually runs to its end, and can claim priority on all of its keys.
 const REVALIDATION_DELAY: Duration = Duration::from_millis(250);
@@ -52,12 +55,21 @@ pub(crate) struct Entry<H: Host> {
     pub(crate) replies: Vec<Reply>,
     /// Charges the request's arguments to the memory budget while the request waits for another batch.
     pub(crate) queued_memory: Option<Box<H::AttemptState>>,
+    /// The latches that the request holds while it waits for another batch.
+    pub(crate) reserved_latches: Vec<u64>,
     sender: oneshot::Sender<Vec<Reply>>,
 }
 
 impl<H: Host> Entry<H> {
     pub(crate) fn new(host: H, request: Request, sender: oneshot::Sender<Vec<Reply>>) -> Entry<H> {
-        Entry { host, request, replies: Vec::new(), queued_memory: None, sender }
+        Entry {
+            host,
+            request,
+            replies: Vec::new(),
+            queued_memory: None,
+            reserved_latches: Vec::new(),
+            sender,
+        }
     }
 
     /// Sends `replies` to the client.
@@ -110,7 +122,7 @@ pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
     let result = batch.run().await;
     if let retry_id @ Some(_) = batch.retry_id {
         // An empty commit releases the locks that the last attempt has kept.
-        batch.host.commit(CommitRequest { parts: Vec::new(), levels, has_fresh_reads: true, retry_id }).await;
+        batch.host.commit(CommitRequest { retry_id, ..CommitRequest::new(Vec::new(), levels) }).await;
     }
     if !matches!(result, BatchResult::Done) {
         entries.iter_mut().for_each(|entry| entry.replies = Vec::new());
@@ -140,7 +152,13 @@ impl<H: Host> Batch<'_, H> {
             let may_move = self.may_move();
             let attempt =
                 Rc::new(Attempt::new(host.time(), self.levels.read_level(), self.read_source, may_move));
-            let is_shared = self.batching == Batching::ByReplicas && self.entries.len() > 1;
+            let is_shared = is_shared(self.entries);
+            if is_shared
+                && self.conflict_count > 0
+                && host.time().mono.since(started_at) >= SHARED_DURATION_MAX
+            {
+                return BatchResult::TooSlow;
+            }
             let is_canceled = if !is_shared {
                 if self.has_script() {
                     let revalidation = pin!(revalidate_periodically(&host, &attempt, commit_count));
@@ -174,7 +192,8 @@ impl<H: Host> Batch<'_, H> {
                 }
                 None if self.remove_abandoned_entries().await => {}
                 interruption @ (None | Some(Interruption::KeyChanged | Interruption::LimitExceeded(_))) => {
-                    if let Some(result) = self.commit(&attempt, interruption).await {
+                    let lock_timeout = is_shared.then_some(SHARED_DURATION_MAX);
+                    if let Some(result) = self.commit(&attempt, interruption, lock_timeout).await {
                         return result;
                     }
                     commit_count += 1;
@@ -285,6 +304,7 @@ impl<H: Host> Batch<'_, H> {
         &mut self,
         attempt: &Attempt<H::AttemptState>,
         interruption: Option<Interruption>,
+        lock_timeout: Option<Duration>,
     ) -> Option<BatchResult> {
         let is_complete = interruption.is_none();
         self.written_keys = attempt.write_set.borrow().written_keys().map(|(key, ..)| key.clone()).collect();
@@ -296,7 +316,9 @@ impl<H: Host> Batch<'_, H> {
             (Outcome::Committed, None)
         } else {
             let has_fresh_reads = self.read_source != ReadSource::OneReplica;
-            self.host.commit(CommitRequest { parts, levels: self.levels, has_fresh_reads, retry_id }).await
+            self.host
+                .commit(CommitRequest { parts, levels: self.levels, has_fresh_reads, retry_id, lock_timeout })
+                .await
         };
         if let Some(receipt) = receipt.filter(|_| is_complete) {
             let writers = self
@@ -324,7 +346,7 @@ impl<H: Host> Batch<'_, H> {
                 self.retry_id = Some(retry_id);
                 self.read_source =
                     if needs_fresh_reads { self.fresh_read_source() } else { ReadSource::OneReplica };
-                // A large attempt is retried here, because all other contended requests would wait for it.
+                // A large attempt is retried here, so that it keeps its priority claim.
                 if !is_conflict || self.batching == Batching::Contended || attempt.is_large.get() {
                     return None;
                 }
@@ -367,6 +389,29 @@ async fn revalidate_periodically<H: Host>(
         Box::pin(attempt.revalidate(host)).await;
         delay *= REVALIDATION_BACKOFF;
     }
+}
+
+/// Whether `entries` may include unrelated requests, which the scheduler can separate.
+pub(crate) fn is_shared<H: Host>(entries: &[Entry<H>]) -> bool {
+    let [first, _, ..] = entries else { return false };
+    match first.request.batching {
+        Batching::ByReplicas => true,
+        Batching::ByKey => false,
+        Batching::Contended => group_ids(entries).iter().any(|&id| id > 0),
+    }
+}
+
+/// Splits `entries` into [independent groups](crate::contention), each of which keeps its order.
+pub(crate) fn split_into_groups<H: Host>(entries: Vec<Entry<H>>) -> Vec<Vec<Entry<H>>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (id, entry) in group_ids(&entries).into_iter().zip(entries) {
+        groups.entry(id).or_default().push(entry);
+    }
+    groups.into_values().collect()
+}
+
+fn group_ids<H: Host>(entries: &[Entry<H>]) -> Vec<usize> {
+    independent_groups(entries.iter().map(|entry| entry.request.expected_key_hashes()))
 }
 
 pub(crate) fn transaction_count<H: Host>(entries: &[Entry<H>]) -> usize {

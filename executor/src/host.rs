@@ -5,12 +5,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use gyre_cluster::coordinator::CommitRequest;
 use gyre_cluster::key::KeyBuf;
-use gyre_cluster::message::{Levels, RequestId};
+use gyre_cluster::message::RequestId;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
-use gyre_cluster::transaction::TransactionPart;
 use gyre_protocol::Reply;
 
 use crate::attempt::{Attempt, AttemptHost};
@@ -22,18 +22,6 @@ pub enum Destination {
     Node(NodeId),
     /// The worker with this index on the local node.
     Worker(usize),
-}
-
-/// The arguments of [`Coordinator::commit`](gyre_cluster::coordinator::Coordinator::commit).
-#[derive(Debug)]
-pub struct CommitRequest {
-    /// For each key, the digest of the record that was read, and the rows to write.
-    pub parts: Vec<TransactionPart>,
-    pub levels: Levels,
-    /// Whether all keys were read at the client's consistency level, rather than from a single replica.
-    pub has_fresh_reads: bool,
-    /// For a retry, the ID from the previous attempt's `Outcome::Aborted`.
-    pub retry_id: Option<RequestId>,
 }
 
 /// One client's handle to the worker on which its request runs. A batch reads and commits through the handle

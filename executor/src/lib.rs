@@ -14,6 +14,7 @@
 mod attempt;
 mod batch;
 mod chain;
+mod contention;
 mod forwarding;
 mod host;
 mod plan;
@@ -26,7 +27,7 @@ pub mod wire;
 pub use attempt::{Attempt, AttemptHost, REMOTE_KEY_MARKER, fetch_record_summary};
 pub use chain::{RmwChain, RmwStep};
 pub use forwarding::{AwaitedTransactions, ForwardedBy};
-pub use host::{CommitRequest, Destination, Host};
+pub use host::{Destination, Host};
 pub use plan::{ExecutionPlan, needs_transaction};
 pub use request::{ClientOptions, Request, Transaction, TransactionFlags};
 pub use scheduler::{Executor, KeyLatches};

@@ -15,6 +15,8 @@ use crate::watch::WatchedKey;
 
 /// The memory overhead of an argument, summed over all copies that a transaction makes of it.
 const ARGUMENT_OVERHEAD_BYTES: usize = 64;
+/// The maximum length of [`Request::undeclared_key_hashes`].
+pub(crate) const UNDECLARED_KEYS_MAX: usize = 256;
 
 /// Commands that run atomically, and have one reply.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -145,7 +147,7 @@ pub(crate) enum Batching {
     /// previous batch was slow, conflicted or failed.
     ByKey,
     /// All requests that have conflicted. A node runs one such batch at a time for each combination of
-    /// consistency levels.
+    /// consistency levels, unless a batch is [slow](crate::contention).
     Contended,
 }
 
@@ -168,6 +170,9 @@ pub struct Request {
     pub(crate) is_pinned: bool,
     /// How many times the request has waited for another batch, or moved to the worker that runs that batch.
     pub(crate) deferral_count: u8,
+    /// For a contended request, the keys that its conflicting batch tried to write without declaring them, as
+    /// scripts can.
+    pub(crate) undeclared_key_hashes: Vec<u64>,
 }
 
 impl Request {
@@ -186,6 +191,7 @@ impl Request {
             batching: Batching::ByReplicas,
             is_pinned: false,
             deferral_count: 0,
+            undeclared_key_hashes: Vec::new(),
         }
     }
 
@@ -213,6 +219,11 @@ impl Request {
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = KeyRef<'_>> {
         self.transactions.iter().flat_map(|transaction| transaction.keys(self.options.db))
+    }
+
+    /// The hashes of the keys that the request is expected to access, including undeclared ones.
+    pub(crate) fn expected_key_hashes(&self) -> impl Iterator<Item = u64> {
+        self.undeclared_key_hashes.iter().copied().chain(self.keys().map(|key| key.hash64()))
     }
 
     pub(crate) fn key_count(&self) -> usize {

@@ -6,7 +6,11 @@
 //! request that needs a latched key is *deferred*: it waits for that batch, on that batch's worker, and then
 //! shares the next batch with the other waiting requests. Many requests for one key therefore cost one commit
 //! per round trip. Latches only avoid conflicts: the validation at the commit is what isolates transactions.
+//!
+//! A batch of [contended](crate::contention) requests also holds a *class latch*, for which all other contended
+//! requests wait. If the batch is slow, it releases that latch, and only requests for its keys keep waiting.
 
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -25,7 +29,8 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 
 use crate::attempt::serve_remote_key;
-use crate::batch::{self, BatchResult, Entry};
+use crate::batch::{self, BatchResult, Entry, SHARED_DURATION_MAX};
+use crate::contention;
 use crate::forwarding::{AwaitedTransactions, ForwardedBy};
 use crate::host::{Destination, Host};
 use crate::request::{Batching, Request, TransactionFlags};
@@ -38,8 +43,8 @@ const BATCH_KEYS_MAX: usize = 256;
 const LATCHED_KEYS_MAX: usize = 1_024;
 /// A request that takes more memory than this does not share a batch with requests for other keys.
 const SHARED_REQUEST_BYTES_MAX: usize = 128 << 10;
-/// A request that has been deferred this often stays on its worker, and waits only for its first key. A
-/// request with many keys could otherwise always find one of them latched.
+/// A request that has been deferred this often stays on its worker and, unless it is contended, waits only for
+/// its first key. A request with many keys could otherwise always find one of them latched.
 const DEFERRALS_MAX: u8 = 8;
 
 /// A batch with fewer keys than this waits for the running batch of its `BatchClass`, so that more requests
@@ -78,6 +83,14 @@ struct BatchClass {
     is_read_only: bool,
     /// Identifies the replicas or the first key, depending on `batching`.
     id: u64,
+}
+
+/// The requests that continue once their batch has released its latches.
+enum Continuation<H: Host> {
+    /// Each request continues on the given node, or else on this one.
+    Move(Vec<(Entry<H>, Option<NodeId>)>),
+    /// Each independent group continues as a separate batch.
+    Split(Vec<Vec<Entry<H>>>),
 }
 
 impl<H: Host> Executor<H> {
@@ -225,32 +238,39 @@ impl<H: Host> Executor<H> {
             let (mut batch, mut key_count) = (Vec::with_capacity(entries.len()), 0);
             for entry in entries {
                 if let Some((latch, owner)) = self.blocking_latch(latches, &entry.request) {
-                    self.defer(entry, latch, owner);
+                    self.defer(latches, entry, latch, owner);
                     continue;
                 }
                 key_count += entry.request.key_count();
                 batch.push(entry);
                 if key_count >= BATCH_KEYS_MAX {
-                    self.start_batch(latches, class, std::mem::take(&mut batch));
+                    self.start_batch(latches, Some(class), std::mem::take(&mut batch));
                     key_count = 0;
                 }
             }
-            self.start_batch(latches, class, batch);
+            self.start_batch(latches, Some(class), batch);
         }
     }
 
     /// A latch for which `request` must wait, and the worker that holds it.
     fn blocking_latch(&self, latches: &HashMap<u64, usize>, request: &Request) -> Option<(u64, usize)> {
         let may_defer = request.deferral_count < DEFERRALS_MAX;
-        let count = if may_defer && request.batching == Batching::ByReplicas { usize::MAX } else { 1 };
+        let (class_latch, key_count) = match request.batching {
+            Batching::Contended => (Some(class_latch_of(request.levels())), 0),
+            Batching::ByReplicas if may_defer => (None, usize::MAX),
+            Batching::ByReplicas | Batching::ByKey => (None, 1),
+        };
+        let needed = class_latch
+            .into_iter()
+            .chain(contended_latches_of(request))
+            .chain(latches_of(request).take(key_count));
         let may_change_worker = may_defer && !request.requires(TransactionFlags::CONNECTION);
-        let mut held =
-            latches_of(request).take(count).filter_map(|latch| Some((latch, *latches.get(&latch)?)));
+        let mut held = needed.filter_map(|latch| Some((latch, *latches.get(&latch)?)));
         held.find(|&(_, owner)| owner == self.worker_index || may_change_worker)
     }
 
     /// Queues `entry` until `latch` is released, or forwards it to `owner` if that is another worker.
-    fn defer(&self, mut entry: Entry<H>, latch: u64, owner: usize) {
+    fn defer(&self, latches: &mut HashMap<u64, usize>, mut entry: Entry<H>, latch: u64, owner: usize) {
         entry.request.deferral_count = entry.request.deferral_count.saturating_add(1);
         if owner != self.worker_index {
             return entry.host.clone().spawn(async move {
@@ -264,34 +284,63 @@ impl<H: Host> Executor<H> {
                 return entry.fail(error);
             }
         }
+        if latch != class_latch_of(entry.request.levels()) {
+            // Otherwise slow batches on different keys could alternate, and starve a request that needs all those keys.
+            entry.reserved_latches = self.acquire_free(latches, contended_latches_of(&entry.request));
+        }
         self.waiting.borrow_mut().entry(latch).or_default().push(entry);
     }
 
+    /// Acquires and returns those of the `wanted` latches that are free.
+    fn acquire_free(&self, latches: &mut HashMap<u64, usize>, wanted: impl Iterator<Item = u64>) -> Vec<u64> {
+        let mut acquired = Vec::new();
+        wanted
+            .filter(|latch| latches.try_insert(*latch, self.worker_index).is_ok())
+            .for_each(|latch| acquired.push(latch));
+        acquired
+    }
+
     /// Takes those latches of `entries` that are free, and spawns a task that runs the batch and then
-    /// releases them.
+    /// releases them. Further requests of `class` may have to wait for the batch, for a limited time.
     fn start_batch(
         self: &Rc<Self>,
         latches: &mut HashMap<u64, usize>,
-        class: BatchClass,
+        class: Option<BatchClass>,
         entries: Vec<Entry<H>>,
     ) {
         let Some(host) = entries.first().map(|first| first.host.clone()) else { return };
-        let mut own_latches = Vec::new();
-        entries
+        let wanted = entries
             .iter()
-            .flat_map(|entry| latches_of(&entry.request))
-            .filter(|latch| latches.try_insert(*latch, self.worker_index).is_ok())
-            .for_each(|latch| own_latches.push(latch));
-        let executor = Rc::clone(self);
-        let latches_class = class.batching == Batching::ByReplicas
-            && !class.is_read_only
-            && self.waiting_by_class.borrow_mut().try_insert(class, Vec::new()).is_ok();
+            .flat_map(|entry| contended_latches_of(&entry.request).chain(latches_of(&entry.request)));
+        let (own_latches, executor) = (self.acquire_free(latches, wanted), Rc::clone(self));
+        let held_class = class.filter(|&class| match class.batching {
+            Batching::ByReplicas => {
+                !class.is_read_only
+                    && self.waiting_by_class.borrow_mut().try_insert(class, Vec::new()).is_ok()
+            }
+            Batching::ByKey => false,
+            Batching::Contended => {
+                latches.try_insert(class_latch_of(class.levels), self.worker_index).is_ok()
+            }
+        });
         host.clone().spawn(async move {
             let batch = pin!(executor.run_batch(entries));
-            let moves =
-                if latches_class { executor.hold_class(&host, class, batch).await } else { batch.await };
+            let continuation = match held_class {
+                Some(class) => executor.hold_class(&host, class, batch).await,
+                None => batch.await,
+            };
             executor.release(&own_latches);
-            join_all(moves.into_iter().map(|(entry, node)| executor.move_to(entry, node))).await;
+            match continuation {
+                Continuation::Move(moves) => {
+                    join_all(moves.into_iter().map(|(entry, node)| executor.move_to(entry, node))).await;
+                }
+                Continuation::Split(groups) => {
+                    let latches = &mut *executor.latches.0.lock();
+                    for group in groups {
+                        executor.start_batch(latches, None, group);
+                    }
+                }
+            }
         });
     }
 
@@ -303,34 +352,65 @@ impl<H: Host> Executor<H> {
         class: BatchClass,
         batch: impl Future<Output = T> + Unpin,
     ) -> T {
-        let timeout = pin!(host.sleep(CLASS_LATCH_DURATION));
+        let is_contended = class.batching == Batching::Contended;
+        let timeout = pin!(host.sleep(if is_contended { SHARED_DURATION_MAX } else { CLASS_LATCH_DURATION }));
         let first = select(batch, timeout).await;
-        self.waiting_by_class
-            .borrow_mut()
-            .remove(&class)
-            .into_iter()
-            .flatten()
-            .for_each(|entry| self.enqueue(entry));
+        if is_contended {
+            self.release(&[class_latch_of(class.levels)]);
+        } else {
+            let waiting = self.waiting_by_class.borrow_mut().remove(&class);
+            waiting.into_iter().flatten().for_each(|entry| self.enqueue(entry));
+        }
         match first {
             Either::Left((result, _)) => result,
             Either::Right(((), batch)) => batch.await,
         }
     }
 
+    /// Releases `own_latches`, and requeues the requests that wait for them. These release their reserved latches in
+    /// turn.
     fn release(self: &Rc<Self>, own_latches: &[u64]) {
-        let mut latches = self.latches.0.lock();
-        own_latches.iter().for_each(|latch| assert_eq!(latches.remove(latch), Some(self.worker_index)));
-        drop(latches);
-        let waiting = &mut *self.waiting.borrow_mut();
-        if !waiting.is_empty() {
-            let entries = own_latches.iter().filter_map(|latch| waiting.remove(latch)).flatten();
-            entries.for_each(|entry| self.enqueue(entry));
+        let mut released = Cow::Borrowed(own_latches);
+        while !released.is_empty() {
+            let mut latches = self.latches.0.lock();
+            released.iter().for_each(|latch| assert_eq!(latches.remove(latch), Some(self.worker_index)));
+            drop(latches);
+            let (waiting, mut reserved) = (&mut *self.waiting.borrow_mut(), Vec::new());
+            if waiting.is_empty() {
+                return;
+            }
+            for mut entry in released.iter().filter_map(|latch| waiting.remove(latch)).flatten() {
+                reserved.append(&mut entry.reserved_latches);
+                self.enqueue(entry);
+            }
+            released = Cow::Owned(reserved);
         }
     }
 
-    /// Runs a batch. Each of its requests is finished, queued again, or returned with the node to move it to.
-    async fn run_batch(self: &Rc<Self>, mut entries: Vec<Entry<H>>) -> Vec<(Entry<H>, Option<NodeId>)> {
+    /// Runs a batch. Each of its requests is finished, queued again, or returned.
+    async fn run_batch(self: &Rc<Self>, mut entries: Vec<Entry<H>>) -> Continuation<H> {
         let result = batch::run(&mut entries).await;
+        if matches!(result, BatchResult::TooSlow | BatchResult::Failed(_) | BatchResult::RemoteCollection(_))
+            && entries.first().is_some_and(|first| first.request.batching == Batching::Contended)
+            && batch::is_shared(&entries)
+        {
+            return Continuation::Split(batch::split_into_groups(entries));
+        }
+        Continuation::Move(self.handle_result(entries, result).await)
+    }
+
+    /// Finishes or requeues each request of a batch, or returns it with the node to move it to.
+    async fn handle_result(
+        self: &Rc<Self>,
+        entries: Vec<Entry<H>>,
+        result: BatchResult,
+    ) -> Vec<(Entry<H>, Option<NodeId>)> {
+        let undeclared_key_hashes = match &result {
+            BatchResult::Conflict(written_keys) => {
+                contention::undeclared_key_hashes(entries.iter().map(|entry| &entry.request), written_keys)
+            }
+            _ => Vec::new(),
+        };
         let (is_single, mut moves) = (batch::transaction_count(&entries) == 1, Vec::new());
         let should_split = match result {
             BatchResult::Done | BatchResult::Stopped { .. } => false,
@@ -366,6 +446,7 @@ impl<H: Host> Executor<H> {
                 }
                 BatchResult::Conflict(written_keys) => {
                     (request.batching, request.deferral_count) = (Batching::Contended, 0);
+                    request.undeclared_key_hashes.clone_from(&undeclared_key_hashes);
                     // Move to the node with the lowest ID among the keys' primaries. Requests that conflict
                     // with each other are likely to choose the same node, where they can share a batch.
                     let keys = written_keys
@@ -382,7 +463,9 @@ impl<H: Host> Executor<H> {
                 BatchResult::Failed(_) | BatchResult::RemoteCollection(_) | BatchResult::TooSlow => {
                     // The other transactions get no reply, so `submit` submits them again.
                     request.transactions.truncate(1);
-                    moves.extend(Box::pin(self.run_batch(vec![entry])).await);
+                    let mut entries = vec![entry];
+                    let result = Box::pin(batch::run(&mut entries)).await;
+                    moves.extend(Box::pin(self.handle_result(entries, result)).await);
                 }
             }
         }
@@ -423,20 +506,27 @@ fn class_of<H: Host>(Entry { host, request, .. }: &Entry<H>) -> BatchClass {
     BatchClass { levels: request.levels(), batching: request.batching, is_read_only, id }
 }
 
-/// The latches that `request` needs, which are normally key hashes. Contended requests (those that have
-/// conflicted) with the same consistency levels also share one extra latch, which comes first and makes their
-/// batches run one at a time. A read-only request latches nothing until it has conflicted.
+/// The class latch of the contended requests with `levels`.
+fn class_latch_of(levels: Levels) -> u64 {
+    u16::from_le_bytes([levels.read_level().to_byte(), levels.write_level().to_byte()]).into()
+}
+
+/// If `request` is contended, the latches that serialize it with the contended requests for the same keys. They differ
+/// from the [ordinary latches](latches_of), for which a contended request does not wait.
+fn contended_latches_of(request: &Request) -> impl Iterator<Item = u64> {
+    let class_latch = (request.batching == Batching::Contended).then(|| class_latch_of(request.levels()));
+    class_latch.into_iter().flat_map(|class_latch| {
+        request.expected_key_hashes().take(LATCHED_KEYS_MAX).map(move |hash| !hash ^ class_latch)
+    })
+}
+
+/// The hashes of the keys that `request` latches. A read-only request latches nothing until it has conflicted.
 fn latches_of(request: &Request) -> impl Iterator<Item = u64> {
-    let (levels, is_contended) = (request.levels(), request.batching == Batching::Contended);
-    let levels_id = u16::from_le_bytes([levels.read_level().to_byte(), levels.write_level().to_byte()]);
     let key_count = match request.batching {
         Batching::Contended => LATCHED_KEYS_MAX,
         _ if request.is_read_only() => 0,
         Batching::ByKey => 1,
         Batching::ByReplicas => LATCHED_KEYS_MAX,
     };
-    is_contended
-        .then_some(levels_id.into())
-        .into_iter()
-        .chain(request.keys().take(key_count).map(|key| key.hash64()))
+    request.keys().take(key_count).map(|key| key.hash64())
 }

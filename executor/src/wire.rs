@@ -13,14 +13,14 @@ use std::rc::Rc;
 use gyre_cluster::level::Level;
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
-use gyre_cluster::wire::{Malformed, Reader, put_length_prefixed, put_option};
+use gyre_cluster::wire::{Malformed, Reader, put_count, put_length_prefixed, put_option};
 use gyre_commands::table;
 use gyre_protocol::{OwnedArgs, Reply, Resp, Writer};
 use gyre_storage::{Hlc, UnixMillis, varint};
 use smallvec::SmallVec;
 
 use crate::forwarding::ForwardedBy;
-use crate::request::{Batching, ClientOptions, Request, Transaction};
+use crate::request::{Batching, ClientOptions, Request, Transaction, UNDECLARED_KEYS_MAX};
 use crate::watch::{Existence, WatchedKey};
 
 /// The first byte of an encoded request. No RESP request starts with it.
@@ -46,6 +46,8 @@ pub fn encode_request(request: &Request) -> Vec<u8> {
     put_option(out, options.user, |out, user| put_numbers(out, [user]));
     put_option(out, request.forwarded_by, |out, by| put_numbers(out, [by.node.0, by.at.0]));
     out.extend([request.batching as u8, request.is_pinned.into(), request.deferral_count]);
+    put_count(out, request.undeclared_key_hashes.len());
+    request.undeclared_key_hashes.iter().for_each(|&hash| put_numbers(out, [hash]));
     request.transactions.iter().for_each(|transaction| put_transaction(out, transaction));
     std::mem::take(out)
 }
@@ -95,6 +97,7 @@ pub fn decode_request(bytes: &[u8]) -> Result<Request, Malformed> {
         batching: read_variant(reader, &[Batching::ByReplicas, Batching::ByKey, Batching::Contended])?,
         is_pinned: reader.bool()?,
         deferral_count: reader.u8()?,
+        undeclared_key_hashes: reader.list(UNDECLARED_KEYS_MAX, Reader::u64)?,
         ..Request::new(id, options, [])
     };
     while request.transactions.is_empty() || reader.expect_end().is_err() {
@@ -206,6 +209,7 @@ mod tests {
             batching: Batching::Contended,
             is_pinned: true,
             deferral_count: 3,
+            undeclared_key_hashes: vec![7, u64::MAX],
             ..Request::new(u64::MAX, options, std::iter::repeat_n(Rc::new(transaction), transaction_count))
         }
     }

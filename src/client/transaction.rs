@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::coordinator::{Coordinator, ReadMode, Shell as _};
+use gyre_cluster::coordinator::{CommitRequest, Coordinator, ReadMode, Shell as _};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::level::Level;
 use gyre_cluster::message::{Message, RequestId};
@@ -19,8 +19,7 @@ use gyre_cluster::time::Now;
 use gyre_cluster::wire::{Malformed, Reader};
 use gyre_commands::{CommandError, CommandResult, CommandSpec, QueryReply, finish_reply};
 use gyre_executor::{
-    AttemptHost, CommitRequest, Destination, Host, REMOTE_KEY_MARKER, Request, Transaction, TransactionFlags,
-    wire,
+    AttemptHost, Destination, Host, REMOTE_KEY_MARKER, Request, Transaction, TransactionFlags, wire,
 };
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, Store};
@@ -210,10 +209,7 @@ impl Host for CommandContext {
     }
 
     fn commit(&self, commit: CommitRequest) -> impl Future<Output = (Outcome, Option<Receipt>)> {
-        let CommitRequest { parts, levels, has_fresh_reads, retry_id } = commit;
-        let outcome = self.worker().execute(|core, shell, now, tag| {
-            core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id);
-        });
+        let outcome = self.worker().execute(|core, shell, now, tag| core.commit(shell, now, tag, commit));
         self.worker().commit_if_many_rows();
         outcome.with_receipt()
     }

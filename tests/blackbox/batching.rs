@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use crate::http::start_nodes;
 use crate::operator::http_get;
@@ -108,4 +109,30 @@ fn an_endless_script_blocks_neither_its_batch_nor_earlier_replies() {
     cluster.nodes[0].thaw();
     assert_eq!(other.receive().unwrap(), Reply::ok());
     assert_eq!(slow.receive().unwrap(), Reply::bulk("early"));
+}
+
+#[test]
+fn an_endless_contended_script_does_not_block_contended_scripts_on_other_keys() {
+    // The read set keeps growing, so it is revalidated repeatedly. After a write to its key, the script therefore
+    // conflicts, and runs again as a contended request.
+    const SCRIPT: &[u8] = b"for i = 1, math.huge do
+        if redis.call('get', KEYS[1]) == 'stop' then return 1 end
+        redis.call('get', KEYS[1] .. i)
+        for _ = 1, 1e6 do end
+    end";
+    // The scripts become contended either one after the other, or at the same time.
+    for delay in [Duration::from_millis(500), Duration::ZERO] {
+        let cluster = Cluster::start_with(1, &["--workers", "1", "--script-timeout-ms", "600000"]);
+        let [mut slow, mut other, mut writer] = [0; 3].map(|node| cluster.client(node));
+        assert_eq!(slow.run("PING"), other.run("PING"));
+        cluster.nodes[0].freeze_and_wait();
+        slow.send_raw(&encode(&[b"EVAL", SCRIPT, b"1", b"slow"])).unwrap();
+        other.send_raw(&encode(&[b"EVAL", SCRIPT, b"1", b"other"])).unwrap();
+        cluster.nodes[0].thaw();
+        thread::sleep(Duration::from_millis(200));
+        assert_eq!(writer.run("SET slow continue"), Reply::ok());
+        thread::sleep(delay);
+        assert_eq!(writer.run("SET other stop"), Reply::ok());
+        assert_eq!(other.receive().unwrap(), Reply::Integer(1));
+    }
 }

@@ -14,6 +14,7 @@ use slab::Slab;
 use super::Coordinator;
 use super::operation::{Action, AnyOperation};
 use super::shell::{LinkId, OpId, Shell, Tag};
+use super::transaction::CommitRequest;
 use crate::level::Consistency;
 use crate::message::{Message, Reason, RequestId};
 use crate::outcome::Outcome;
@@ -253,15 +254,8 @@ impl Coordinator {
         }
         if gateway.next_commit_at().is_some_and(|at| at <= now.mono) {
             let (parts, retry_id) = (self.gateway.next_commit(now.mono), self.gateway.retry_id.take());
-            self.commit(
-                shell,
-                now,
-                Tag(0),
-                parts,
-                (Consistency::LocalQuorum, Consistency::LocalQuorum),
-                true,
-                retry_id,
-            );
+            let request = CommitRequest::new(parts, (Consistency::LocalQuorum, Consistency::LocalQuorum));
+            self.commit(shell, now, Tag(0), CommitRequest { has_fresh_reads: true, retry_id, ..request });
         }
     }
 

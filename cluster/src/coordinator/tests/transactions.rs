@@ -1,11 +1,13 @@
 //! Tests of how transactions are prepared, decided and applied, and of when they must be retried. The tests
 //! in which a node fails during the commit are in `recovery.rs`.
 
+use std::time::Duration;
+
 use gyre_storage::{Hlc, KeyRef, Record, Version};
 
 use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, unavailable, value, version};
 use crate::coordinator::locks::{LockRequest, WaitPolicy};
-use crate::coordinator::{OpId, Shell, Tag};
+use crate::coordinator::{CommitRequest, OpId, Shell, Tag};
 use crate::gossip::StoreHealth;
 use crate::key::KeyBuf;
 use crate::level::QuorumMode;
@@ -47,7 +49,8 @@ impl Harness {
         retry_id: Option<RequestId>,
     ) -> Tag {
         let tag = self.tag();
-        self.core.commit(&mut self.shell, self.now, tag, parts, (QUORUM, QUORUM), false, retry_id);
+        let request = CommitRequest { retry_id, ..CommitRequest::new(parts, (QUORUM, QUORUM)) };
+        self.core.commit(&mut self.shell, self.now, tag, request);
         tag
     }
 
@@ -217,7 +220,8 @@ fn if_a_key_has_changed_locally_the_attempt_is_aborted_and_its_locks_are_kept_fo
 fn locks_are_not_kept_for_a_retry_that_needs_fresh_reads() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&value(1, b"old")));
-    harness.core.commit(&mut harness.shell, harness.now, tag, parts, (super::ALL, QUORUM), true, None);
+    let request = CommitRequest { has_fresh_reads: true, ..CommitRequest::new(parts, (super::ALL, QUORUM)) };
+    harness.core.commit(&mut harness.shell, harness.now, tag, request);
     assert!(matches!(harness.outcome(tag), Outcome::Aborted { needs_fresh_reads: true, .. }));
     assert!(harness.shell.locks.is_empty());
 }
@@ -259,7 +263,7 @@ fn a_transaction_that_only_reads_is_validated_by_a_majority_and_persists_nothing
 fn at_level_one_the_rows_are_written_without_a_prepare_phase() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
-    harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
+    harness.core.commit(&mut harness.shell, harness.now, tag, CommitRequest::new(parts, (ONE, ONE)));
     assert!(matches!(
         harness.pending_requests(2)[..],
         [(_, Message::MergeRows { .. }), (_, Message::MergeRows { .. })]
@@ -293,7 +297,7 @@ fn a_coordinator_with_a_full_disk_commits_with_the_votes_of_the_other_replicas()
 fn a_replica_counts_toward_the_write_quorum_only_after_it_has_acknowledged_every_key() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
-    harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
+    harness.core.commit(&mut harness.shell, harness.now, tag, CommitRequest::new(parts, (ONE, ONE)));
     harness.fail_batch();
     let request = harness.pending_requests(2)[0].1.request_id().unwrap();
     harness.reply(2, |_, request| Message::Applied { request });
@@ -439,4 +443,25 @@ fn a_transaction_gets_one_deadline_extension_if_it_is_granted_a_lock_after_waiti
     harness.advance_ms(timeout_ms);
     // A transaction that times out before any node has voted has had no effect.
     assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::TransactionAborted));
+}
+
+#[test]
+fn a_commit_aborts_at_its_lock_timeout_and_releases_a_lock_that_is_granted_later() {
+    let mut harness = Harness::new();
+    harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
+    let lock_timeout = Some(Duration::from_millis(50));
+    let request = CommitRequest { lock_timeout, ..CommitRequest::new(parts, (QUORUM, QUORUM)) };
+    harness.core.commit(&mut harness.shell, harness.now, tag, request);
+    harness.advance_ms(40);
+    assert!(harness.is_pending(tag));
+    harness.advance_ms(10);
+    assert!(matches!(harness.outcome(tag), Outcome::Aborted { is_conflict: true, .. }));
+    harness.reply_prepared(2);
+    harness.commit_batch();
+    harness.reply_to_paxos(2, PaxosRequest::AcceptCommit { is_decisive: true }, COMMITTED);
+    harness.commit_batch();
+    let (op, key_hash) = harness.shell.granted_locks.pop().unwrap();
+    harness.core.on_locked(&mut harness.shell, harness.now, op, key_hash);
+    assert!(harness.shell.locks.is_empty());
 }

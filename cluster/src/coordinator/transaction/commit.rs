@@ -79,28 +79,42 @@ const STAGE_ROUNDS: Range<u8> = 5..37;
 /// another request.
 const FIRST_ROWS_ROUND: u8 = STAGE_ROUNDS.end;
 
+/// The input of [`Coordinator::commit`].
+#[derive(Debug)]
+pub struct CommitRequest {
+    /// For each key, the digest of the record that was read, and the rows to write.
+    pub parts: Vec<TransactionPart>,
+    pub levels: Levels,
+    /// Whether all keys were read at the client's read level, rather than from a single replica.
+    pub has_fresh_reads: bool,
+    /// For a retry, the ID from the previous attempt's [`Outcome::Aborted`].
+    pub retry_id: Option<RequestId>,
+    /// If the keys cannot be locked on this node within this time, the attempt ends with [`Outcome::Aborted`], and the
+    /// transaction loses its priority.
+    pub lock_timeout: Option<Duration>,
+}
+
+impl CommitRequest {
+    /// A first attempt, without fresh reads or a lock timeout.
+    pub fn new(parts: Vec<TransactionPart>, levels: impl Into<Levels>) -> CommitRequest {
+        CommitRequest {
+            parts,
+            levels: levels.into(),
+            has_fresh_reads: false,
+            retry_id: None,
+            lock_timeout: None,
+        }
+    }
+}
+
 impl Coordinator {
-    /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
+    /// Commits a transaction atomically, if no key has changed since the transaction read it.
     ///
     /// The outcome is [`Outcome::Committed`] or, if a key has changed, [`Outcome::Aborted`], in which case
-    /// nothing was written. The caller sets `has_fresh_reads` if the transaction has read all keys at the
-    /// client's read level, rather than from a single replica. If this is a retry, `retry_id` is the ID from
-    /// the [`Outcome::Aborted`] of the previous attempt.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "every operation takes `shell`, `now` and `tag` in addition to its own arguments"
-    )]
-    pub fn commit(
-        &mut self,
-        shell: &mut dyn Shell,
-        now: Now,
-        tag: Tag,
-        mut parts: Vec<TransactionPart>,
-        levels: impl Into<Levels>,
-        has_fresh_reads: bool,
-        retry_id: Option<RequestId>,
-    ) {
-        let (mut levels, is_read_only) = (levels.into(), !parts.iter().any(TransactionPart::is_write));
+    /// nothing was written.
+    pub fn commit(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, request: CommitRequest) {
+        let CommitRequest { mut parts, mut levels, has_fresh_reads, retry_id, lock_timeout } = request;
+        let is_read_only = !parts.iter().any(TransactionPart::is_write);
         if parts.iter().any(|part| part.bulk.is_some()) {
             parts.iter_mut().flat_map(|part| &mut part.bulk).fold(0, |index, bulk| bulk.number_chunks(index));
             // Only an intent makes a bulk write atomic.
@@ -113,7 +127,8 @@ impl Coordinator {
             // The first attempt of a read-only transaction takes no locks: see `Intent::needs_locks`.
             locks = KeyLocks::of(parts.iter().filter(|_| !is_read_only || retry_id.is_some()));
         }
-        let commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
+        let mut commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
+        commit.lock_deadline = lock_timeout.map(|timeout| now.mono + timeout);
         let class = if is_read_only { OperationClass::Read } else { OperationClass::Rmw };
         let origin = if commit.is_shipped() {
             Origin::Gateway
@@ -193,6 +208,8 @@ pub(crate) struct CommitOp {
     /// The locks of the keys. When the transaction is added to this node's transaction table, the locks move
     /// into the transaction's entry in that table.
     locks: KeyLocks,
+    /// When the [lock timeout](CommitRequest::lock_timeout) ends.
+    lock_deadline: Option<MonoMicros>,
     phase: Phase,
     /// `None` until the staging of bulk writes begins.
     staging: Option<Box<Staging>>,
@@ -255,6 +272,7 @@ impl CommitOp {
             has_yielded: false,
             has_failed_validation: false,
             locks,
+            lock_deadline: None,
             phase: Phase::Locking,
             staging: None,
             is_abstaining: false,
@@ -459,6 +477,9 @@ impl Operation for CommitOp {
             cx.poll_soon();
         }
         let action = self.lock(cx);
+        if self.phase == Phase::Locking && self.lock_deadline.is_some() {
+            cx.poll_soon();
+        }
         self.intercept_finish(cx, action)
     }
 
@@ -498,6 +519,15 @@ impl Operation for CommitOp {
     fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
         let is_pausing = self.retry.priority.renew_pause(cx);
         match self.phase {
+            Phase::Locking if self.lock_deadline.is_some_and(|at| at <= cx.now.mono) => {
+                // The operation must end, so that the lock that it has requested is released when it is granted.
+                let retry_id = cx.op.request(0);
+                return Action::Finish(Outcome::Aborted {
+                    retry_id,
+                    needs_fresh_reads: false,
+                    is_conflict: true,
+                });
+            }
             Phase::Yielding => return self.report_conflict(cx, true),
             Phase::Aborted if is_pausing => {}
             Phase::Aborted => return Action::Wait,

@@ -27,6 +27,7 @@ mod staging;
 mod table;
 
 pub(super) use commit::CommitOp;
+pub use commit::CommitRequest;
 pub(super) use participant::Requester;
 pub(super) use prepare::PrepareOp;
 pub(super) use recovery::RecoveryOp;

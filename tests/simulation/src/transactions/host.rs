@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
-use gyre_cluster::coordinator::{Coordinator, LinkId, ReadMode, Shell, Tag};
+use gyre_cluster::coordinator::{CommitRequest, Coordinator, LinkId, ReadMode, Shell, Tag};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::level::Level;
 use gyre_cluster::message::{Message, RequestId};
@@ -20,8 +20,8 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::Now;
 use gyre_cluster::wire::Reader;
 use gyre_executor::{
-    Attempt, AttemptHost, AwaitedTransactions, CommitRequest, Destination, Executor, Host, REMOTE_KEY_MARKER,
-    Request, Transaction, wire,
+    Attempt, AttemptHost, AwaitedTransactions, Destination, Executor, Host, REMOTE_KEY_MARKER, Request,
+    Transaction, wire,
 };
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, Store};
@@ -282,16 +282,15 @@ impl Host for SimHost {
     /// Returns no receipt (the acknowledgment count for `WAIT`), because `SimShell` passes receipts directly
     /// to their checker.
     async fn commit(&self, commit: CommitRequest) -> (Outcome, Option<Receipt>) {
-        let (CommitRequest { parts, levels, has_fresh_reads, retry_id }, started_at) =
-            (commit, self.time().mono.0);
+        let started_at = self.time().mono.0;
         let outcome = self.execute(move |core, shell, now, tag| {
             // Persist an upper bound of the clock, so that a restarted process cannot reuse the rows'
             // versions.
             let _ = shell.store.persist_clock(shell.hlc.latest());
-            let written = parts.iter().filter(|part| !part.rows.is_absent());
+            let written = commit.parts.iter().filter(|part| !part.rows.is_absent());
             let rows = written.map(|part| (part.key().hash64(), part.rows.newest_version()));
             shell.env.receipts.begin_transaction(tag, rows.collect());
-            core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id);
+            core.commit(shell, now, tag, commit);
         });
         let outcome = match (outcome.await, self.bug) {
             (Outcome::Failed(Failure::Timeout { .. }), Some(PlantedBug::TimeoutReportedAsAbort)) => {
