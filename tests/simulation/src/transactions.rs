@@ -170,6 +170,7 @@ impl World {
             self.transactions.checker.begin(step.id, step.program, *started_at);
         }
         if self.nodes[node].process.is_none() {
+            self.report.transactions_on_stopped_nodes += steps.len() as u64;
             return self.end_transactions_on_node(node);
         }
         if let [Step { program, ref mut may_have_effect, .. }] = steps[..]

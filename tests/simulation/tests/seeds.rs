@@ -117,7 +117,9 @@ fn transactions_are_atomic_under_any_fault() {
     let report = expect_pass(run_seeds(0..30, options, THREADS), options);
     println!("{report}");
     let [committed, rejected, outcome_unknown] = report.transaction_outcomes;
-    assert!(committed > 30_000 && rejected + outcome_unknown < committed / 4, "{report}");
+    // The number of transactions that reach no running node depends only on the faults.
+    let failed = rejected - report.transactions_on_stopped_nodes + outcome_unknown;
+    assert!(committed > 30_000 && failed < committed / 7, "{failed} failed: {report}");
     assert!(report.requests_forwarded > 5_000 && report.large_collection_reads > 100, "{report}");
     assert!(report.remote_key_calls > 100 && report.applied_chunks > 100, "{report}");
 }
