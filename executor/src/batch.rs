@@ -315,10 +315,15 @@ impl<H: Host> Batch<'_, H> {
         let (outcome, receipt) = if parts.is_empty() && retry_id.is_none() {
             (Outcome::Committed, None)
         } else {
-            let has_fresh_reads = self.read_source != ReadSource::OneReplica;
-            self.host
-                .commit(CommitRequest { parts, levels: self.levels, has_fresh_reads, retry_id, lock_timeout })
-                .await
+            let request = CommitRequest {
+                parts,
+                levels: self.levels,
+                has_fresh_reads: self.read_source != ReadSource::OneReplica,
+                retry_id,
+                has_conflicted: self.batching == Batching::Contended,
+                lock_timeout,
+            };
+            self.host.commit(request).await
         };
         if let Some(receipt) = receipt.filter(|_| is_complete) {
             let writers = self

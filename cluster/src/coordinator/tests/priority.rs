@@ -9,6 +9,7 @@ use gyre_storage::{Hlc, KeyRef, Record};
 use super::rmw::SET_NX;
 use super::transactions::part;
 use super::{Harness, QUORUM, value};
+use crate::coordinator::CommitRequest;
 use crate::message::{Message, Reason, RequestId};
 use crate::outcome::Outcome;
 use crate::transaction::BulkPart;
@@ -260,5 +261,20 @@ fn a_bulk_write_keeps_the_writers_paused_through_as_many_conflicts_as_any_transa
         let Outcome::Aborted { retry_id: next_id, .. } = harness.outcome(tag) else { panic!("no conflict") };
         retry_id = Some(next_id);
         assert_eq!(harness.core.is_write_paused(harness.now.mono, || vec![key_hash]), conflict_count <= 8);
+    }
+}
+
+#[test]
+fn a_conflict_on_another_node_counts_toward_the_claim_of_a_transaction() {
+    for has_conflicted in [false, true] {
+        let mut harness = Harness::new();
+        let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
+        let request = CommitRequest { has_conflicted, ..CommitRequest::new(parts, (QUORUM, QUORUM)) };
+        harness.core.commit(&mut harness.shell, harness.now, tag, request);
+        for node in [2, 3] {
+            harness.reply(node, |_, request| Message::Conflict { request });
+        }
+        assert!(matches!(harness.outcome(tag), Outcome::Aborted { .. }));
+        assert_eq!(priority_messages(&harness).contains(&(2, true)), has_conflicted);
     }
 }

@@ -89,6 +89,9 @@ pub struct CommitRequest {
     pub has_fresh_reads: bool,
     /// For a retry, the ID from the previous attempt's [`Outcome::Aborted`].
     pub retry_id: Option<RequestId>,
+    /// Whether the transaction had a conflict that `retry_id` does not record, for example on another node. It then
+    /// claims priority at its next conflict.
+    pub has_conflicted: bool,
     /// If the keys cannot be locked on this node within this time, the attempt ends with [`Outcome::Aborted`], and the
     /// transaction loses its priority.
     pub lock_timeout: Option<Duration>,
@@ -102,6 +105,7 @@ impl CommitRequest {
             levels: levels.into(),
             has_fresh_reads: false,
             retry_id: None,
+            has_conflicted: false,
             lock_timeout: None,
         }
     }
@@ -113,7 +117,8 @@ impl Coordinator {
     /// The outcome is [`Outcome::Committed`] or, if a key has changed, [`Outcome::Aborted`], in which case
     /// nothing was written.
     pub fn commit(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, request: CommitRequest) {
-        let CommitRequest { mut parts, mut levels, has_fresh_reads, retry_id, lock_timeout } = request;
+        let CommitRequest { mut parts, mut levels, has_fresh_reads, retry_id, has_conflicted, lock_timeout } =
+            request;
         let is_read_only = !parts.iter().any(TransactionPart::is_write);
         if parts.iter().any(|part| part.bulk.is_some()) {
             parts.iter_mut().flat_map(|part| &mut part.bulk).fold(0, |index, bulk| bulk.number_chunks(index));
@@ -128,6 +133,7 @@ impl Coordinator {
             locks = KeyLocks::of(parts.iter().filter(|_| !is_read_only || retry_id.is_some()));
         }
         let mut commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
+        commit.retry.has_conflicted |= has_conflicted;
         commit.lock_deadline = lock_timeout.map(|timeout| now.mono + timeout);
         let class = if is_read_only { OperationClass::Read } else { OperationClass::Rmw };
         let origin = if commit.is_shipped() {
