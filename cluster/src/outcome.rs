@@ -35,10 +35,7 @@ pub enum Outcome {
         /// Whether the next attempt must read its keys at the client's consistency level, instead of from a
         /// single replica. That is necessary if other replicas may have newer rows than this node.
         needs_fresh_reads: bool,
-        /// `true` if the attempt has conflicted with another write, or may have done so undetected because it
-        /// writes a key that is not validated. `false` if it has aborted only because its keys must be read
-        /// at the client's consistency level.
-        is_conflict: bool,
+        cause: AbortCause,
     },
     /// One page of a scan.
     Scanned {
@@ -62,6 +59,18 @@ pub enum Outcome {
     RpcReplies(Vec<(NodeId, Vec<u8>)>),
     /// The operation failed.
     Failed(Failure),
+}
+
+/// Why an attempt to commit a transaction has [aborted](Outcome::Aborted).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AbortCause {
+    /// The attempt has conflicted with another write, or may have done so undetected, because it writes a key that is
+    /// not validated.
+    Conflict,
+    /// The attempt has yielded to the priority claim or the intent of another operation.
+    Yielded,
+    /// There was no conflict, but the keys must be read at the client's consistency level.
+    InsufficientReads,
 }
 
 /// The state of a key on one replica, as `GYRE REPLICAS` reports it.

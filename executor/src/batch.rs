@@ -16,7 +16,7 @@ use futures_util::future::{Either, join_all, select};
 use gyre_cluster::coordinator::CommitRequest;
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{Levels, RequestId};
-use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::outcome::{AbortCause, Failure, Outcome};
 use gyre_protocol::Reply;
 
 use crate::attempt::{Attempt, Interruption, ReadSource};
@@ -29,6 +29,9 @@ const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
 /// A batch that keeps conflicting gets at least this many attempts, however long they take. The coordinator
 /// needs several conflicts to escalate from priority claims to backpressure on blind writes.
 const ATTEMPTS_MIN: usize = 10;
+/// For this long, attempts that have yielded do not count toward [`ATTEMPTS_MIN`]. A batch that yields is waiting
+/// for older transactions, and will get priority once they have ended.
+const YIELD_DURATION_MAX: Duration = Duration::from_secs(10);
 /// After this many conflicts, a batch that has read stale data reads from [all replicas](ReadSource).
 const CONFLICTS_BEFORE_READ_ALL: usize = 2;
 /// An attempt starts no further transaction once it has run for this long.
@@ -117,6 +120,7 @@ pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
         read_source: if should_read_quorum { ReadSource::ClientLevel } else { ReadSource::OneReplica },
         retry_id: None,
         conflict_count: 0,
+        yield_count: 0,
         written_keys: Vec::new(),
     };
     let result = batch.run().await;
@@ -130,6 +134,12 @@ pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
     result
 }
 
+/// Whether a batch fails after `attempt_count` aborted attempts, of which `yield_count` have yielded.
+fn are_retries_exhausted(attempt_count: usize, yield_count: usize, elapsed: Duration) -> bool {
+    let exempt_count = if elapsed < YIELD_DURATION_MAX { yield_count } else { 0 };
+    attempt_count - exempt_count >= ATTEMPTS_MIN && elapsed > RETRY_DURATION_MIN
+}
+
 /// The state that a batch keeps from one attempt to the next.
 struct Batch<'e, H: Host> {
     host: H,
@@ -140,6 +150,8 @@ struct Batch<'e, H: Host> {
     /// Identifies the key locks and the priority that the previous attempt has kept.
     retry_id: Option<RequestId>,
     conflict_count: usize,
+    /// In how many of those conflicts the batch has [yielded](AbortCause::Yielded).
+    yield_count: usize,
     /// The keys that the latest attempt has tried to write.
     written_keys: Vec<KeyBuf>,
 }
@@ -197,8 +209,11 @@ impl<H: Host> Batch<'_, H> {
                         return result;
                     }
                     commit_count += 1;
-                    if commit_count >= ATTEMPTS_MIN && host.time().mono.since(started_at) > RETRY_DURATION_MIN
-                    {
+                    if are_retries_exhausted(
+                        commit_count,
+                        self.yield_count,
+                        host.time().mono.since(started_at),
+                    ) {
                         return self.fail_executed(&Reply::error(TOO_MANY_CONFLICTS));
                     }
                 }
@@ -346,7 +361,9 @@ impl<H: Host> Batch<'_, H> {
                 Ok(()) => BatchResult::Done,
                 Err(error) => self.fail_executed(&error),
             },
-            Outcome::Aborted { retry_id, needs_fresh_reads, is_conflict } => {
+            Outcome::Aborted { retry_id, needs_fresh_reads, cause } => {
+                let is_conflict = cause != AbortCause::InsufficientReads;
+                self.yield_count += usize::from(cause == AbortCause::Yielded);
                 self.conflict_count += usize::from(is_conflict);
                 self.retry_id = Some(retry_id);
                 self.read_source =
@@ -421,4 +438,18 @@ fn group_ids<H: Host>(entries: &[Entry<H>]) -> Vec<usize> {
 
 pub(crate) fn transaction_count<H: Host>(entries: &[Entry<H>]) -> usize {
     entries.iter().map(|entry| entry.request.transactions.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_that_yields_is_retried_for_longer_but_not_forever() {
+        let cases = [(50, 0, 1), (10, 0, 3), (50, 41, 3), (50, 40, 3), (50, 50, 11), (9, 0, 11)];
+        let results = cases.map(|(attempts, yields, seconds)| {
+            are_retries_exhausted(attempts, yields, Duration::from_secs(seconds))
+        });
+        assert_eq!(results, [false, true, false, true, true, false]);
+    }
 }

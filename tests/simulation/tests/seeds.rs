@@ -206,11 +206,12 @@ fn datacenters_serve_without_errors_through_an_outage_of_an_hour() {
     }
 }
 
-/// These seeds found a busy loop, a starved bulk write, and two reads that kept counting on a failed replica.
+/// These seeds found a transaction that gave up while it waited for older ones, a busy loop, a starved bulk write, and
+/// two reads that kept counting on a failed replica.
 #[test]
 fn transaction_seeds_that_once_failed_pass() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
-    for seed in [9_623, 13_947, 17_370, 17_627] {
+    for seed in [1_185, 9_623, 13_947, 17_370, 17_627] {
         expect_pass(run_seeds(seed..seed + 1, options, 1), options);
     }
 }

@@ -7,6 +7,7 @@ use gyre_storage::{ElementId, ElementKind, Patch};
 use super::*;
 use crate::gossip::HintTargetSet;
 use crate::level::QuorumMode;
+use crate::outcome::AbortCause;
 
 /// Returns a harness with five nodes, in which node 1 is the first of the key's three replicas. Also returns
 /// the other two replicas, and the two remaining nodes, which can act as fallbacks.
@@ -134,7 +135,7 @@ fn a_transaction_retry_caused_by_stale_replicas_does_not_count_as_a_conflict() {
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     assert!(matches!(
         harness.outcome(tag),
-        Outcome::Aborted { needs_fresh_reads: true, is_conflict: false, .. }
+        Outcome::Aborted { needs_fresh_reads: true, cause: AbortCause::InsufficientReads, .. }
     ));
 }
 
@@ -155,7 +156,7 @@ fn a_transaction_whose_quorum_needs_fallbacks_is_assumed_to_conflict() {
     let (mut harness, other_replicas, _) = harness();
     other_replicas.into_iter().for_each(|node| harness.disconnect(node));
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
-    assert!(matches!(harness.outcome(tag), Outcome::Aborted { is_conflict: true, .. }));
+    assert!(matches!(harness.outcome(tag), Outcome::Aborted { cause: AbortCause::Conflict, .. }));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::key::KeyBuf;
 use crate::level::QuorumMode;
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
-use crate::outcome::{Failure, Outcome};
+use crate::outcome::{AbortCause, Failure, Outcome};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest};
 use crate::transaction::{Intent, TransactionId, TransactionMembers, TransactionPart};
 
@@ -456,7 +456,7 @@ fn a_commit_aborts_at_its_lock_timeout_and_releases_a_lock_that_is_granted_later
     harness.advance_ms(40);
     assert!(harness.is_pending(tag));
     harness.advance_ms(10);
-    assert!(matches!(harness.outcome(tag), Outcome::Aborted { is_conflict: true, .. }));
+    assert!(matches!(harness.outcome(tag), Outcome::Aborted { cause: AbortCause::Conflict, .. }));
     harness.reply_prepared(2);
     harness.commit_batch();
     harness.reply_to_paxos(2, PaxosRequest::AcceptCommit { is_decisive: true }, COMMITTED);

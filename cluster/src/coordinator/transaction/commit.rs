@@ -59,7 +59,7 @@ use crate::coordinator::statistics::OperationClass;
 use crate::level::{Consistency, Quorum, Scope};
 use crate::message::{Levels, Reason, RequestId};
 use crate::node::NodeId;
-use crate::outcome::{Failure, Outcome};
+use crate::outcome::{AbortCause, Failure, Outcome};
 use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Decision, Proposer};
@@ -531,7 +531,7 @@ impl Operation for CommitOp {
                 return Action::Finish(Outcome::Aborted {
                     retry_id,
                     needs_fresh_reads: false,
-                    is_conflict: true,
+                    cause: AbortCause::Conflict,
                 });
             }
             Phase::Yielding => return self.report_conflict(cx, true),

@@ -8,7 +8,7 @@ use crate::coordinator::priority::Priority;
 use crate::coordinator::shell::{OpId, Shell};
 use crate::coordinator::transaction::key_locks::KeyLocks;
 use crate::message::RequestId;
-use crate::outcome::Outcome;
+use crate::outcome::{AbortCause, Outcome};
 
 /// A transaction releases its priority claim after it has failed this many times despite the claim. The cause
 /// is then probably not contention but, for example, a failing replica, so the claim only delays other
@@ -99,7 +99,8 @@ impl CommitOp {
                 self.retry.priority.release(cx);
             }
         }
-        self.abort(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads, is_conflict: true })
+        let cause = if self.has_yielded { AbortCause::Yielded } else { AbortCause::Conflict };
+        self.abort(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads, cause })
     }
 
     /// Aborts an attempt for which no conflict was detected, but whose reads from a single replica [may have
@@ -112,7 +113,8 @@ impl CommitOp {
     pub(super) fn report_insufficient_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         let is_conflict = self.written_parts().any(|(part, _)| !part.needs_validation);
-        self.abort(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads: true, is_conflict })
+        let cause = if is_conflict { AbortCause::Conflict } else { AbortCause::InsufficientReads };
+        self.abort(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads: true, cause })
     }
 
     fn abort(&mut self, outcome: Outcome) -> Action {
