@@ -7,7 +7,7 @@ use rocksdb::Options;
 /// row.
 const MEMTABLE_BYTES_PER_BUCKET: usize = 256;
 
-/// Options for the memtable of `storage/memtable/rows.cc`, with enough buckets for a memtable of size
+/// Returns `base` with the memtable of `storage/memtable/rows.cc`, with enough buckets for a memtable of size
 /// `memtable_bytes`. The database must not allow concurrent memtable writes.
 ///
 /// The memtable is designed for keys whose first four bytes are a big-endian integer of
@@ -18,14 +18,17 @@ const MEMTABLE_BYTES_PER_BUCKET: usize = 256;
     clippy::expect_used,
     reason = "the memtable is statically linked, so its option string always parses"
 )]
-pub(super) fn bucketed_memtable_options(memtable_bytes: usize, position_bits: u32) -> Options {
+pub(super) fn bucketed_memtable_options(
+    mut base: Options,
+    memtable_bytes: usize,
+    position_bits: u32,
+) -> Options {
     // The memtable rounds the number of buckets up to a power of two.
     let bucket_count = memtable_bytes / MEMTABLE_BYTES_PER_BUCKET;
-    Options::default()
-        .get_options_from_string(format!(
-            "memtable_factory={{id=GyreRows;buckets={bucket_count};position_bits={position_bits}}}"
-        ))
-        .expect("the GyreRows memtable is registered")
+    base.get_options_from_string(format!(
+        "memtable_factory={{id=GyreRows;buckets={bucket_count};position_bits={position_bits}}}"
+    ))
+    .expect("the GyreRows memtable is registered")
 }
 
 #[cfg(test)]
@@ -48,7 +51,7 @@ mod tests {
 
     fn open(memtable_bytes: usize, position_bits: u32) -> (TempDir, DB) {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = bucketed_memtable_options(memtable_bytes, position_bits);
+        let mut options = bucketed_memtable_options(Options::default(), memtable_bytes, position_bits);
         options.create_if_missing(true);
         options.set_write_buffer_size(NEVER_FLUSH_BYTES);
         options.set_allow_concurrent_memtable_write(false);

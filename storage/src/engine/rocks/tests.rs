@@ -43,3 +43,19 @@ fn writes_do_not_try_to_reopen_the_database_again_after_a_failed_attempt() {
     engine.make_writable().unwrap();
     put(&engine, "a").unwrap();
 }
+
+#[test]
+fn all_column_families_share_one_block_cache_of_the_configured_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    put(&engine, &"k".repeat(10_000)).unwrap();
+    engine.flush_memtables().unwrap();
+    engine.walk_range(Family::Meta, &[], None, &mut |_, _| Ok(crate::engine::Advance::Stop)).unwrap();
+    let (db, capacity) = (engine.database().unwrap(), StoreOptions::new(dir.path()).block_cache_bytes);
+    for column_family in Family::ALL {
+        let handle = family(&db, column_family).unwrap();
+        let property = |name| db.property_int_value_cf(&handle, name).unwrap().unwrap();
+        assert_eq!(property(properties::BLOCK_CACHE_CAPACITY), capacity as u64);
+        assert!(property(properties::BLOCK_CACHE_USAGE) > 10_000, "{}", column_family.name());
+    }
+}

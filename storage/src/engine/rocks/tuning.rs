@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, CompactionDecision, DB, DBCompressionType, DBRecoveryMode,
+    BlockBasedIndexType, BlockBasedOptions, CompactionDecision, DB, DBCompressionType, DBRecoveryMode,
     Options, SliceTransform,
 };
 
@@ -51,7 +51,9 @@ const DELETIONS_TRIGGER: usize = 2_048;
 const DERIVED_DELETIONS_RATIO: f64 = 0.7;
 /// A read that misses the caches copies, verifies and decompresses one block.
 const BLOCK_BYTES: usize = 4 << 10;
-
+/// The block cache is a segmented LRU cache. Up to this fraction of it holds indexes, filters and blocks that were read
+/// more than once, and protects them from the blocks that were read only once.
+const PROTECTED_CACHE_RATIO: f64 = 0.9;
 /// About the size of one page, so that a lookup decompresses little else.
 const POINT_LOOKUP_BLOCK_BYTES: usize = 2 << 10;
 /// Each time RocksDB has written this many bytes to a file, it asks the OS to start writing them to disk, so
@@ -66,8 +68,8 @@ pub(super) struct Tuning {
     pub(super) database_options: Options,
     pub(super) memtable_bytes: usize,
     memtable: Memtable,
-    compression: Compression,
-    cache: Cache,
+    /// See [`base_family_options`].
+    base_options: Options,
     flush_versions: FlushVersions,
 }
 
@@ -78,8 +80,7 @@ impl Tuning {
             database_options: database_options(options),
             memtable_bytes,
             memtable: options.memtable,
-            compression: options.compression,
-            cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0),
+            base_options: base_family_options(options),
             flush_versions,
         }
     }
@@ -147,8 +148,9 @@ impl Tuning {
     /// Pages are read by point lookups, and their keys do not begin with a ring position. Each page is deleted soon
     /// after its content changes, so deletions are compacted early.
     fn page_family_options(&self) -> Options {
-        let memtable_bytes = (self.memtable_bytes / 2).max(ROW_MEMTABLE_BYTES_MIN);
-        let mut options = self.with_common_options(Options::default(), memtable_bytes, true);
+        let table_options = format!("block_size={POINT_LOOKUP_BLOCK_BYTES};whole_key_filtering=true");
+        let mut options = with_table_options(self.base_options.clone(), &table_options);
+        options.set_write_buffer_size((self.memtable_bytes / 2).max(ROW_MEMTABLE_BYTES_MIN));
         options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
         options.add_compact_on_deletion_collector_factory(0, 0, DERIVED_DELETIONS_RATIO);
         options
@@ -156,7 +158,8 @@ impl Tuning {
 
     /// The change index is appended to, and its entries are deleted soon afterward.
     fn change_index_options(&self) -> Options {
-        let mut options = self.with_common_options(Options::default(), self.small_memtable_bytes(), false);
+        let mut options = self.base_options.clone();
+        options.set_write_buffer_size(self.small_memtable_bytes());
         // Its entries consist mostly of hashes.
         options.set_compression_type(DBCompressionType::None);
         options.set_bottommost_compression_type(DBCompressionType::None);
@@ -168,47 +171,52 @@ impl Tuning {
     /// The options of a column family whose keys begin with a ring position, or that is small. See
     /// [`bucketed_memtable_options`] for `position_bits`.
     fn common_options(&self, bytes_per_memtable: usize, position_bits: u32) -> Options {
-        let options = match self.memtable {
-            Memtable::Buckets => bucketed_memtable_options(bytes_per_memtable, position_bits),
-            Memtable::SkipList => Options::default(),
-        };
-        self.with_common_options(options, bytes_per_memtable, false)
-    }
-
-    /// Adds the settings that all column families share to `options`.
-    fn with_common_options(
-        &self,
-        mut options: Options,
-        bytes_per_memtable: usize,
-        has_point_lookups: bool,
-    ) -> Options {
+        let mut options = self.base_options.clone();
         options.set_write_buffer_size(bytes_per_memtable);
-        let mut table_options = BlockBasedOptions::default();
-        table_options.set_block_cache(&self.cache);
-        table_options.set_block_size(if has_point_lookups { POINT_LOOKUP_BLOCK_BYTES } else { BLOCK_BYTES });
-        table_options.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
-        table_options.set_whole_key_filtering(has_point_lookups);
-        // On a large store, the indexes and filters do not fit in the block cache. A read then loads one partition
-        // of 4 KiB from each, instead of a megabyte.
-        table_options.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
-        table_options.set_partition_filters(true);
-        table_options.set_pin_top_level_index_and_filter(true);
-        table_options.set_cache_index_and_filter_blocks(true);
-        table_options.set_cache_index_and_filter_blocks_with_high_priority(true);
-        table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        table_options.set_format_version(6);
-        options.set_block_based_table_factory(&table_options);
-        options.set_level_zero_file_num_compaction_trigger(LEVEL0_FILE_LIMITS[0]);
-        options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILE_LIMITS[1]);
-        options.set_level_zero_stop_writes_trigger(LEVEL0_FILE_LIMITS[2]);
-        options.set_level_compaction_dynamic_level_bytes(true);
-        options.set_compression_type(DBCompressionType::Lz4);
-        options.set_bottommost_compression_type(match self.compression {
-            Compression::Lz4 => DBCompressionType::Lz4,
-            Compression::Zstd => DBCompressionType::Zstd,
-        });
-        options
+        match self.memtable {
+            Memtable::Buckets => bucketed_memtable_options(options, bytes_per_memtable, position_bits),
+            Memtable::SkipList => options,
+        }
     }
+}
+
+/// The options from which those of each column family are derived. All derived options share one block cache.
+fn base_family_options(store_options: &StoreOptions) -> Options {
+    let (mut options, mut table_options) = (Options::default(), BlockBasedOptions::default());
+    table_options.set_block_size(BLOCK_BYTES);
+    table_options.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+    table_options.set_whole_key_filtering(false);
+    // On a large store, the indexes and filters do not fit in the block cache. A read then loads one partition
+    // of 4 KiB from each, instead of a megabyte.
+    table_options.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table_options.set_partition_filters(true);
+    table_options.set_pin_top_level_index_and_filter(true);
+    table_options.set_cache_index_and_filter_blocks(true);
+    table_options.set_cache_index_and_filter_blocks_with_high_priority(true);
+    table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table_options.set_format_version(6);
+    options.set_block_based_table_factory(&table_options);
+    options.set_level_zero_file_num_compaction_trigger(LEVEL0_FILE_LIMITS[0]);
+    options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILE_LIMITS[1]);
+    options.set_level_zero_stop_writes_trigger(LEVEL0_FILE_LIMITS[2]);
+    options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_bottommost_compression_type(match store_options.compression {
+        Compression::Lz4 => DBCompressionType::Lz4,
+        Compression::Zstd => DBCompressionType::Zstd,
+    });
+    // RocksDB's C API cannot set the size of the high-priority pool, but an option string can.
+    let capacity = store_options.block_cache_bytes;
+    with_table_options(
+        options,
+        &format!("block_cache={{capacity={capacity};high_pri_pool_ratio={PROTECTED_CACHE_RATIO}}}"),
+    )
+}
+
+/// Returns `base` with the changes in `table_options`, which is a RocksDB option string.
+fn with_table_options(mut base: Options, table_options: &str) -> Options {
+    base.get_options_from_string(format!("block_based_table_factory={{{table_options}}}"))
+        .expect("the option string is valid")
 }
 
 fn database_options(options: &StoreOptions) -> Options {
