@@ -65,9 +65,12 @@ impl BulkPart {
 
     /// Numbers the chunks from `first_index` on, and returns the next index.
     pub(crate) fn number_chunks(&mut self, first_index: u32) -> u32 {
-        self.chunks =
-            first_index..first_index + self.unstaged.iter().map(SpilledBlocks::block_count).sum::<u32>();
+        self.chunks = first_index..first_index + self.unstaged_chunk_count();
         self.chunks.end
+    }
+
+    pub(crate) fn unstaged_chunk_count(&self) -> u32 {
+        self.unstaged.iter().map(SpilledBlocks::block_count).sum()
     }
 }
 
@@ -100,6 +103,11 @@ impl TransactionPart {
     /// Whether the transaction writes the key.
     pub fn is_write(&self) -> bool {
         !self.rows.is_absent()
+    }
+
+    /// The number of chunks of bulk writes that the commit has to stage. Each takes a round trip.
+    pub fn unstaged_chunk_count(&self) -> u32 {
+        self.bulk.as_ref().map_or(0, |bulk| bulk.unstaged_chunk_count())
     }
 
     /// A lower bound on the versions of the written rows. Each command of the transaction has its own version, and a

@@ -62,6 +62,8 @@ pub(crate) struct ForwardedRequest {
 pub(super) struct PendingOperation {
     pub(super) node: usize,
     pub(super) started_at: Micros,
+    /// The number of chunks that the operation stages, if it commits bulk writes.
+    pub(super) chunk_count: u32,
     pub(super) sender: oneshot::Sender<Outcome>,
 }
 
@@ -130,10 +132,23 @@ impl SimHost {
         &self,
         start: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now, Tag) + 'static,
     ) -> Outcome {
+        self.execute_with_chunks(0, start).await
+    }
+
+    async fn execute_with_chunks(
+        &self,
+        chunk_count: u32,
+        start: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now, Tag) + 'static,
+    ) -> Outcome {
         let (WorkerAddress { node, worker }, (sender, outcome)) = (self.address, oneshot::channel());
         self.effect(move |world| {
             let started_at = world.env.queue.now();
-            let tag = world.transactions.workers.register(PendingOperation { node, started_at, sender });
+            let tag = world.transactions.workers.register(PendingOperation {
+                node,
+                started_at,
+                chunk_count,
+                sender,
+            });
             world.nodes[node].step(&mut world.env, worker, |core, shell, now| start(core, shell, now, tag));
         });
         outcome.await.expect("every operation ends")
@@ -283,7 +298,8 @@ impl Host for SimHost {
     /// to their checker.
     async fn commit(&self, commit: CommitRequest) -> (Outcome, Option<Receipt>) {
         let started_at = self.time().mono.0;
-        let outcome = self.execute(move |core, shell, now, tag| {
+        let chunk_count = commit.parts.iter().map(|part| part.unstaged_chunk_count()).sum();
+        let outcome = self.execute_with_chunks(chunk_count, move |core, shell, now, tag| {
             // Persist an upper bound of the clock, so that a restarted process cannot reuse the rows'
             // versions.
             let _ = shell.store.persist_clock(shell.hlc.latest());

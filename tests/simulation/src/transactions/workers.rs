@@ -17,6 +17,9 @@ use crate::operations::OPERATION_TIME_MAX;
 use crate::queue::MS;
 use crate::world::World;
 
+/// The time that a commit is allowed for each chunk of a bulk write: about one round trip to a slow node.
+const CHUNK_ROUND_TRIP: u64 = 400 * MS;
+
 /// The executor and the tasks of one worker.
 pub(super) struct TaskWorker {
     pub(super) host: SimHost,
@@ -79,7 +82,7 @@ impl World {
 
     /// Passes the outcome of an operation to the task that has started it.
     pub(crate) fn handle_transaction_outcome(&mut self, tag: Tag, outcome: Outcome) {
-        let Some(PendingOperation { node, started_at, sender }) =
+        let Some(PendingOperation { node, started_at, chunk_count, sender }) =
             self.transactions.workers.operations.remove(&tag.0)
         else {
             return self.record_if_violation(Err(format!("{tag:x?} ended a second time, with {outcome:?}")));
@@ -88,7 +91,9 @@ impl World {
         // operations that it starts on the other node are still checked.
         let (elapsed, is_forwarded) =
             (self.env.queue.now() - started_at, matches!(outcome, Outcome::RpcReplies(_)));
-        if elapsed > 2 * OPERATION_TIME_MAX && self.resumed_at[node] < started_at && !is_forwarded {
+        // The request timeout of a bulk write applies to each chunk, so a slow node prolongs it in proportion to its size.
+        let time_max = 2 * OPERATION_TIME_MAX + u64::from(chunk_count) * CHUNK_ROUND_TRIP;
+        if elapsed > time_max && self.resumed_at[node] < started_at && !is_forwarded {
             self.record_if_violation(Err(format!("{tag:x?} took {} ms: {outcome:?}", elapsed / MS)));
         }
         self.report.transaction_retries += u64::from(matches!(outcome, Outcome::Aborted { .. }));
