@@ -22,6 +22,7 @@
 //! in case the message that releases it is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use gyre_storage::{Hlc, Version};
 
@@ -30,7 +31,7 @@ use super::context::{Context, CoordinatorState};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::ring::Ring;
-use crate::time::MonoMicros;
+use crate::time::{MonoMicros, Now};
 
 /// Once an operation has [failed](Priority::failure_count) this many times, its claim also delays the replies
 /// to blind writes.
@@ -124,7 +125,7 @@ impl Priority {
                 self.claimed_on.push(node);
             }
             if cx.is_self(node) {
-                cx.env.record_claim(cx.now.mono, self.rank, sent_at, key_hashes);
+                cx.env.record_claim(cx.now, self.rank, sent_at, key_hashes);
             } else {
                 cx.send(node, &Message::Priority { started_at: self.rank.hlc, sent_at, key_hashes });
             }
@@ -181,22 +182,15 @@ impl Coordinator {
 impl CoordinatorState {
     /// Replaces the claim that the operation with `rank` has on this node by the one sent at `sent_at`.
     ///
-    /// A delayed or duplicated message must not restore a released claim. The table remembers a release for
-    /// the lifetime of a claim, and a message that has been delayed for longer than that claims nothing.
-    pub(super) fn record_claim(
-        &mut self,
-        now: MonoMicros,
-        rank: Version,
-        sent_at: Hlc,
-        mut key_hashes: Vec<u64>,
-    ) {
+    /// The lifetime of a claim counts from `sent_at`. A node that resumes after a pause receives old claims, but not
+    /// their releases, because its peers have skipped it meanwhile. The table remembers each message for a whole
+    /// lifetime, so that a delayed or duplicated message cannot restore a released claim.
+    pub(super) fn record_claim(&mut self, now: Now, rank: Version, sent_at: Hlc, key_hashes: Vec<u64>) {
         let lifetime = self.config.stall_timeout;
-        let delay_ms = self.clock.latest().millis().saturating_sub(sent_at.millis());
-        if u128::from(delay_ms) >= lifetime.as_millis() {
-            key_hashes.clear();
-        }
-        self.config.transactions.set_claim(rank, sent_at, key_hashes, now + lifetime);
-        self.schedule_recovery_check(now);
+        let delay_ms = self.clock.latest().millis().max(now.wall.0).saturating_sub(sent_at.millis());
+        let expires_at = now.mono + lifetime.saturating_sub(Duration::from_millis(delay_ms));
+        self.config.transactions.set_claim(rank, sent_at, key_hashes, expires_at, now.mono + lifetime);
+        self.schedule_recovery_check(now.mono);
     }
 
     /// Whether an operation with `rank` must yield, because an older operation on a live node has claimed

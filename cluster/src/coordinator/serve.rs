@@ -100,12 +100,7 @@ impl Coordinator {
             }
             Message::Failover { key_hash, requested_at } => shell.record_failover(key_hash, requested_at),
             Message::Priority { started_at, sent_at, key_hashes } => {
-                self.env.record_claim(
-                    now.mono,
-                    Version { hlc: started_at, node: from.0 },
-                    sent_at,
-                    key_hashes,
-                );
+                self.env.record_claim(now, Version { hlc: started_at, node: from.0 }, sent_at, key_hashes);
             }
             Message::Rmw {
                 request,

@@ -181,6 +181,17 @@ fn an_rmw_yields_to_a_claim_only_briefly() {
 }
 
 #[test]
+fn the_lifetime_of_a_delayed_claim_counts_from_when_it_was_sent() {
+    let mut harness = Harness::new();
+    let sent_at = harness.core.env.new_version(harness.now).hlc;
+    harness.advance_ms(600);
+    receive_priority_message_sent_at(&mut harness, 3, true, sent_at);
+    assert!(rejects_transaction(&mut harness));
+    harness.advance_ms(250);
+    assert!(!rejects_transaction(&mut harness));
+}
+
+#[test]
 fn a_duplicated_message_does_not_restore_a_released_claim() {
     for delay_ms in [0, 900, 5_000] {
         let mut harness = Harness::new();
@@ -224,7 +235,7 @@ fn a_transaction_on_a_single_replica_does_not_retry_in_a_busy_loop_while_it_must
     let mut harness = Harness::with_nodes(1, |_| true);
     let (rank, key_hash) =
         (harness.core.env.new_version(harness.now), KeyRef::new(0, harness.key.as_bytes()).hash64());
-    harness.core.env.record_claim(harness.now.mono, rank, rank.hlc, vec![key_hash]);
+    harness.core.env.record_claim(harness.now, rank, rank.hlc, vec![key_hash]);
     let retry_id_of = |outcome| match outcome {
         Outcome::Aborted { retry_id, .. } => Some(retry_id),
         other => panic!("{other:?}"),
@@ -241,7 +252,7 @@ fn a_transaction_on_a_single_replica_does_not_retry_in_a_busy_loop_while_it_must
     }
     assert!(harness.is_pending(tag), "the retries must wait for a timer");
     let released_at = harness.core.env.new_version(harness.now).hlc;
-    harness.core.env.record_claim(harness.now.mono, rank, released_at, Vec::new());
+    harness.core.env.record_claim(harness.now, rank, released_at, Vec::new());
     harness.advance_ms(10);
     let retry_id = retry_id_of(harness.outcome(tag));
     let tag = attempt(&mut harness, retry_id);

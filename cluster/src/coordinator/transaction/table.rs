@@ -88,7 +88,7 @@ struct Claim {
     sent_at: Hlc,
     /// Empty if the claim has been released.
     key_hashes: Vec<u64>,
-    expires_at: MonoMicros,
+    retained_until: MonoMicros,
 }
 
 /// A node's state for one transaction.
@@ -274,13 +274,15 @@ impl TransactionTable {
     }
 
     /// Replaces the priority claim of the operation with `rank` by a claim on `key_hashes`. An empty list
-    /// releases the claim. Does nothing unless `sent_at` is later than that of the current claim.
+    /// releases the claim. Does nothing unless `sent_at` is later than that of the current claim, which the table
+    /// remembers until `retained_until`.
     pub(crate) fn set_claim(
         &self,
         rank: Version,
         sent_at: Hlc,
         key_hashes: Vec<u64>,
         expires_at: MonoMicros,
+        retained_until: MonoMicros,
     ) {
         let mut state = self.lock();
         if state.claims.get(&rank).is_some_and(|claim| claim.sent_at >= sent_at) {
@@ -292,12 +294,12 @@ impl TransactionTable {
                 self.bucket(hash).fetch_add(1, Ordering::SeqCst);
             }
         }
-        state.claims.insert(rank, Claim { sent_at, key_hashes, expires_at });
+        state.claims.insert(rank, Claim { sent_at, key_hashes, retained_until });
     }
 
     /// Removes the priority claims that have expired. Returns whether any claims remain.
     pub(super) fn expire_claims(&self, state: &mut TableState, now: MonoMicros) -> bool {
-        let expired = state.claims.iter().filter(|(_, claim)| claim.expires_at <= now);
+        let expired = state.claims.iter().filter(|(_, claim)| claim.retained_until <= now);
         for rank in Vec::from_iter(expired.map(|(rank, _)| *rank)) {
             self.remove_claim(state, rank);
         }
