@@ -109,6 +109,8 @@ pub(crate) struct RmwOp {
     started_at: MonoMicros,
     /// When the operation started, or started its latest read.
     read_started_at: MonoMicros,
+    /// How many consecutive quorum reads have completed without waiting.
+    immediate_read_count: u8,
     phase: RmwPhase,
     /// The replicas that may [accept](cas_primary) the row; `None` if there is no CAS.
     acceptors: Option<Acceptors>,
@@ -159,6 +161,7 @@ impl RmwOp {
             failover,
             started_at: MonoMicros::default(),
             read_started_at: MonoMicros::default(),
+            immediate_read_count: 0,
             phase: RmwPhase::Locking,
             acceptors: None,
             version: Version::ZERO,
@@ -442,7 +445,7 @@ impl RmwOp {
             if self.is_abstaining {
                 self.saved_record = record.clone();
             }
-            return self.lock(cx);
+            return self.retry_after_read(cx);
         }
         self.round = self.round.wrapping_add(1);
         if let NewBody::Value(value, _) = &row.body {

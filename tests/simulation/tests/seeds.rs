@@ -206,12 +206,19 @@ fn datacenters_serve_without_errors_through_an_outage_of_an_hour() {
     }
 }
 
-/// These seeds found a transaction that gave up while it waited for older ones, a busy loop, a starved bulk write, and
-/// two reads that kept counting on a failed replica.
 #[test]
 fn transaction_seeds_that_once_failed_pass() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
-    for seed in [1_185, 9_623, 13_947, 17_370, 17_627] {
+    let seeds = [
+        1_185,  // A transaction gave up while it was waiting for older ones.
+        7_587,  // The retries of a read-modify-write overflowed the stack.
+        9_623,  // A transaction yielded in a busy loop.
+        13_017, // A resumed node honored an old priority claim.
+        13_947, // A bulk write starved.
+        17_370, // A read kept waiting for a frozen replica.
+        17_627, // A read kept counting on a dead replica.
+    ];
+    for seed in seeds {
         expect_pass(run_seeds(seed..seed + 1, options, 1), options);
     }
 }

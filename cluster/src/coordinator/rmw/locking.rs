@@ -24,6 +24,8 @@ const GLOBAL_YIELD_TIME_MAX: Duration = Duration::from_millis(1_200);
 /// transactions in progress. The RMW could otherwise time out behind a series of older transactions. It
 /// delays them only briefly, because it needs few round trips.
 const CLAIM_BACKDATING_MS: u64 = 3_600_000;
+/// See [`RmwOp::retry_after_read`].
+const IMMEDIATE_READS_MAX: u8 = 4;
 
 /// The ID of the second lock, which serves as the queue of increments for the keys that hash to `key_hash`.
 const fn increment_queue_lock_id(key_hash: u64) -> u64 {
@@ -111,6 +113,15 @@ impl RmwOp {
         if std::mem::take(&mut self.is_locked) {
             cx.shell.unlock(cx.key.hash64());
         }
+    }
+
+    /// Starts another attempt after a quorum read. The read's round trip normally paces the attempts. If this node is
+    /// a quorum by itself, a timer must do so, or the attempts would recurse without bound while the key is blocked.
+    pub(super) fn retry_after_read(&mut self, cx: &mut Context<'_>) -> Action {
+        let is_immediate = self.read_started_at == cx.now.mono;
+        self.immediate_read_count =
+            if is_immediate { self.immediate_read_count.saturating_add(1) } else { 0 };
+        if self.immediate_read_count > IMMEDIATE_READS_MAX { self.retry_soon(cx) } else { self.lock(cx) }
     }
 
     /// Releases the key's lock, and starts another attempt after a short pause.
