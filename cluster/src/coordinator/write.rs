@@ -90,6 +90,7 @@ impl Coordinator {
             has_reported_outcome: false,
             retained_value,
             was_resent: false,
+            is_value_shared: false,
             sent_at: now.mono,
         };
         let action = write.advance(cx);
@@ -111,6 +112,7 @@ impl Coordinator {
             return;
         }
         let Some(AnyOperation::Write(later)) = self.operations.operation(later) else { return };
+        later.is_value_shared = true;
         let later_value = later.retained_value.clone();
         if let Some(AnyOperation::Write(earlier)) = self.operations.operation(earlier)
             && earlier.retained_value.is_some()
@@ -128,6 +130,8 @@ pub(crate) struct WriteOp {
     /// The value and expiry, retained while the row may have to be resent.
     retained_value: Option<RetainedValue>,
     was_resent: bool,
+    /// Whether an earlier write of the key [may resend](Coordinator::order_writes) this write's value.
+    is_value_shared: bool,
     /// When the row was last sent.
     sent_at: MonoMicros,
 }
@@ -150,7 +154,7 @@ impl WriteOp {
         }
         match self.round.status() {
             QuorumStatus::Pending => Action::Wait,
-            QuorumStatus::Lost => self.round.failure_action(),
+            QuorumStatus::Lost => self.failure_action(),
             QuorumStatus::Met => match self.retained_value.take().filter(|_| self.must_resend()) {
                 Some(retained_value) => self.resend(cx, retained_value),
                 None if self.must_delay_reply(cx) => {
@@ -162,6 +166,15 @@ impl WriteOp {
                     Action::Background(Some(Outcome::Written(self.round.version)))
                 }
             },
+        }
+    }
+
+    /// Even if all replicas have rejected the current round, another round may have stored the value.
+    fn failure_action(&self) -> Action {
+        if self.was_resent || self.is_value_shared {
+            self.round.timeout_action()
+        } else {
+            self.round.failure_action()
         }
     }
 
@@ -211,7 +224,7 @@ impl Operation for WriteOp {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        if self.has_reported_outcome { Action::Remove } else { self.round.failure_action() }
+        if self.has_reported_outcome { Action::Remove } else { self.failure_action() }
     }
 
     fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
@@ -391,7 +404,6 @@ impl WriteRound {
     /// The action that reports the failure of a write that has timed out or can no longer meet its
     /// consistency level.
     pub(crate) fn failure_action(&self) -> Action {
-        let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
         // If every replica has rejected the row because of a full disk, the write has had no effect. The
         // exception is a row that this node is required to store. Such a row may belong to this node's own
         // counter or sibling cell, and the local store then writes it later, once space is free. The outcome
@@ -400,8 +412,14 @@ impl WriteRound {
             && !self.is_shipped
             && self.disk_full_mask.count_ones() as usize == self.replicas.len()
         {
-            return Action::fail(Failure::DiskFull { needed, with_space: 0 });
+            return Action::fail(Failure::DiskFull { needed: self.quorum.needed(), with_space: 0 });
         }
+        self.timeout_action()
+    }
+
+    /// The action that reports an unknown outcome.
+    fn timeout_action(&self) -> Action {
+        let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
         // The write can fail although a quorum has the row, if this node is required to store the row and has
         // not done so. Cap the count, so that the error always reports fewer acknowledgments than were
         // needed.

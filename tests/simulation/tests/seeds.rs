@@ -207,6 +207,12 @@ fn datacenters_serve_without_errors_through_an_outage_of_an_hour() {
 }
 
 #[test]
+fn a_resent_write_that_finds_the_disk_full_is_not_reported_as_rejected() {
+    let options = SimulationOptions::default();
+    expect_pass(run_seeds(8_022..8_023, options, 1), options);
+}
+
+#[test]
 fn transaction_seeds_that_once_failed_pass() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
     let seeds = [

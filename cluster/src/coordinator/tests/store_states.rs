@@ -119,3 +119,17 @@ fn a_node_does_not_use_its_failed_store() {
     let read_at_one = harness.read(ONE);
     assert_eq!(harness.outcome(read_at_one), unavailable(1, 0));
 }
+
+#[test]
+fn a_rejected_write_has_an_unknown_outcome_if_a_pipelined_write_may_have_resent_its_value() {
+    let mut harness = Harness::with_nodes(1, |_| true);
+    let (tags, key) = ([harness.tag(), harness.tag()], KeyRef::new(0, b"k"));
+    let [earlier, later] = tags.map(|tag| {
+        harness.core.write(&mut harness.shell, harness.now, tag, key, Some(b"v"), None, QUORUM).unwrap()
+    });
+    harness.core.order_writes(earlier, later);
+    for (completion, _) in std::mem::take(&mut harness.shell.row_batch) {
+        harness.core.on_applied(&mut harness.shell, harness.now, completion, Err(Reason::LOCAL_DISK_FULL));
+    }
+    assert_eq!(tags.map(|tag| harness.outcome(tag)), [disk_full(1, 0), super::timeout(1, 0)]);
+}
