@@ -207,9 +207,15 @@ fn datacenters_serve_without_errors_through_an_outage_of_an_hour() {
 }
 
 #[test]
-fn a_resent_write_that_finds_the_disk_full_is_not_reported_as_rejected() {
+fn ordinary_seeds_that_once_failed_pass() {
     let options = SimulationOptions::default();
-    expect_pass(run_seeds(8_022..8_023, options, 1), options);
+    let seeds = [
+        8_022,  // A resent write found the disk full, and was reported as having had no effect.
+        19_177, // A node dropped its vote, and then accepted a delayed proposal for the same record.
+    ];
+    for seed in seeds {
+        expect_pass(run_seeds(seed..seed + 1, options, 1), options);
+    }
 }
 
 #[test]

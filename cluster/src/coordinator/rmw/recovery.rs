@@ -315,6 +315,12 @@ impl Operation for CasRecoveryOp {
     fn clean_up(&mut self, cx: &mut Context<'_>) {
         let (table, key_hash, now) = (&cx.env.config.transactions, cx.key.hash64(), cx.now.mono);
         if self.phase == Phase::Recovered {
+            // This node may have learned that the key has changed without having stored the change. Only the vote has
+            // kept it from accepting a delayed proposal that was computed from the same record, so fence those.
+            cx.shell.record_unknown_outcome(
+                cx.key,
+                Version { hlc: cx.env.clock.latest(), ..self.vote.id.version },
+            );
             table.remove_vote(key_hash);
             cx.env.record_shipping_gap(cx.now);
             return cx.env.delete_log_entries_soon(now, self.vote.id.log_keys());

@@ -241,6 +241,16 @@ fn a_large_vote_is_recovered_unless_one_of_its_chunks_is_missing() {
 }
 
 #[test]
+fn dropping_an_obsolete_vote_fences_the_proposals_that_it_has_blocked() {
+    let mut harness = Harness::new();
+    start_in_doubt_cas(&mut harness);
+    harness.reply_as_replica(2, &Record::ABSENT);
+    let delayed_ballot = harness.core.env.new_version(harness.now).hlc;
+    harness.reply(2, |_, request| Message::Superseded { request, by_rmw: true });
+    assert!(harness.shell.newest_in_doubt_hlc >= delayed_ballot);
+}
+
+#[test]
 fn a_row_that_the_replica_reports_as_obsolete_is_dropped() {
     let mut harness = Harness::new();
     let (tag, _) = start_in_doubt_cas(&mut harness);
