@@ -456,12 +456,13 @@ impl Shell for SimShell<'_> {
     }
 
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
-        self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.address.node));
         let outcome = match outcome {
             // The checkers keep the record after its store has crashed.
             Outcome::Record(record) => Outcome::Record(record.into_resident().expect("reads do not fail")),
             other => other,
         };
+        // Printing a paged record would load its pages into the page cache, and so change the run.
+        self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.address.node));
         self.env.receipts.end(tag, &outcome, receipt, self.env.bug, self.env.queue.now());
         self.env.finished_operations.push((tag, outcome));
     }

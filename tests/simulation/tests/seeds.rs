@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use gyre_simulation::{
-    SeedFailure, SimulationOptions, SimulationReport, replay_command, run_crash_scenario,
+    SeedFailure, SimulationOptions, SimulationReport, Trace, replay_command, run_crash_scenario,
     run_freeze_scenario, run_partition_scenario, run_scale_out_scenario, run_seed, run_seeds,
 };
 
@@ -43,6 +43,17 @@ fn the_executor_is_deterministic() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
     let hash = |seed| expect_pass(run_seed(seed, options), options).hash;
     (0..6).for_each(|seed| assert_eq!(hash(seed), hash(seed), "seed {seed}"));
+}
+
+#[test]
+fn tracing_does_not_change_a_run() {
+    let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
+    let trace = Trace { period_seconds: (0.0, f64::INFINITY), print_line: |line| drop(line.to_string()) };
+    let hash = |seed, options| expect_pass(run_seed(seed, options), options).hash;
+    for seed in 0..4 {
+        let traced_hash = hash(seed, SimulationOptions { trace: Some(trace), ..options });
+        assert_eq!(traced_hash, hash(seed, options), "seed {seed}");
+    }
 }
 
 #[test]
