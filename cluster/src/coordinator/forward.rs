@@ -7,6 +7,8 @@
 //! the link to the primary breaks, the RMWs in flight are not sent to another replica, because one of them
 //! may have crashed the primary and would crash that replica too.
 
+use std::time::Duration;
+
 use gyre_storage::{Hlc, UnixMillis};
 
 use super::Coordinator;
@@ -113,6 +115,13 @@ impl ForwardOp {
         } else {
             Action::fail(failure_for_reason(reason, self.replicas_needed))
         }
+    }
+
+    /// Whether a small RMW has waited for its first primary for `stall_timeout`. The link's own timeout restarts
+    /// whenever a delayed reply arrives, even if the requests in the other direction are still stalled.
+    pub(super) fn is_overdue(&self, now: Now, stall_timeout: Duration) -> bool {
+        let waited = Duration::from_millis(now.wall.0.saturating_sub(self.requested_at.millis()));
+        self.retained_rmw.is_some() && waited >= stall_timeout
     }
 
     fn can_retry_elsewhere(&self) -> bool {

@@ -346,16 +346,22 @@ impl Coordinator {
             self.stop_waiting_for(shell, now, peer);
         }
         for peer in newly_unresponsive {
-            self.skip_in_reads(shell, now, peer);
+            self.stop_waiting_early(shell, now, peer);
         }
     }
 
-    /// Stops the reads that already have a quorum from waiting for `peer`, which a new read would skip too.
-    fn skip_in_reads(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
+    /// Stops some operations from waiting for `peer` as soon as new operations skip it: the reads that already have
+    /// a quorum, and the forwarded RMWs that have waited through an earlier stall.
+    fn stop_waiting_early(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         for op in self.operations.ids() {
-            if let Some(AnyOperation::Read(read)) = self.operations.operation(op)
-                && read.is_waiting_beyond_quorum()
-            {
+            let should_stop = match self.operations.operation(op) {
+                Some(AnyOperation::Read(read)) => read.is_waiting_beyond_quorum(),
+                Some(AnyOperation::Forward(forward)) => {
+                    forward.is_overdue(now, self.env.config.stall_timeout)
+                }
+                _ => false,
+            };
+            if should_stop {
                 let peer_lost = Response { from: peer, round: 0, body: ResponseBody::PeerLost };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, peer_lost));
             }

@@ -410,3 +410,17 @@ fn a_busy_node_does_not_make_operations_wait_for_unresponsive_peers() {
     harness.run_while_busy(1, STALL_TIMEOUT + CHECK_DELAY_MAX);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
+
+#[test]
+fn a_delayed_reply_during_a_stall_does_not_double_the_wait_of_a_forwarded_rmw() {
+    let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2));
+    let tag = harness.rmw(&Rmw::Add { delta: 1 }, (QUORUM, QUORUM));
+    harness.stall_links([2]);
+    harness.run_for(STALL_TIMEOUT - CHECK_DELAY_MAX);
+    harness.resume_link(2);
+    harness.stall_links([2]);
+    harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
+    assert!(harness.is_pending(tag));
+    harness.run_for(2 * CHECK_DELAY_MAX);
+    assert_eq!(harness.outcome(tag), timeout(2, 0));
+}
