@@ -22,10 +22,10 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::rmw::Rmw;
 use gyre_cluster::time::{MonoMicros, Now};
-use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
+use gyre_cluster::transaction::{TransactionPart, WriteSet, WriteSetEnv};
 use gyre_commands::{CommandResult, QueryReply};
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, Store, with_page_reads};
+use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, Store, UnixMillis, with_page_reads};
 use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
@@ -128,6 +128,8 @@ pub struct Attempt<S> {
     pub state: S,
     /// When the running transaction started. Its commands all see this time.
     started_at: Cell<Now>,
+    /// When the attempt started. None of its transactions sees an earlier time.
+    created_at: UnixMillis,
     read_level: Level,
     read_source: ReadSource,
     /// Whether a large collection that this node does not store interrupts the attempt, so that the request
@@ -150,6 +152,7 @@ impl<S: Default> Attempt<S> {
             write_set: RefCell::default(),
             state: S::default(),
             started_at: Cell::new(now),
+            created_at: now.wall,
             read_level,
             read_source,
             may_move,
@@ -171,6 +174,11 @@ impl<S: Default> Attempt<S> {
     /// When the running transaction started.
     pub fn started_at(&self) -> Now {
         self.started_at.get()
+    }
+
+    /// Empties the write set, and returns the input of the commit.
+    pub(crate) fn take_parts(&self) -> Vec<TransactionPart> {
+        self.write_set.borrow_mut().take_parts(&(self.created_at..=self.started_at().wall))
     }
 
     /// Lets the worker serve other clients, if the attempt has used up its time slice at `now`.
@@ -202,7 +210,7 @@ impl<S: Default> Attempt<S> {
             }
         }
         Outcome::Record(
-            self.write_set.borrow().get(key).expect("the key was read").clone().detach_from_cache(),
+            self.write_set.borrow_mut().read(key).expect("the key was read").clone().detach_from_cache(),
         )
     }
 
@@ -217,7 +225,7 @@ impl<S: Default> Attempt<S> {
     ) -> Result<Vec<Record>, Failure> {
         let mut records = Vec::with_capacity(keys.len());
         let get = |key: &KeyRef<'_>| {
-            self.write_set.borrow().get(*key).map(|record| record.clone().detach_from_cache())
+            self.write_set.borrow_mut().read(*key).map(|record| record.clone().detach_from_cache())
         };
         records.extend(keys.iter().map_while(get));
         if let Some(unread_keys @ [_, ..]) = keys.get(records.len()..) {

@@ -326,7 +326,7 @@ impl<H: Host> Batch<'_, H> {
         if !is_complete {
             attempt.write_set.borrow_mut().discard_rows();
         }
-        let (parts, retry_id) = (attempt.write_set.borrow_mut().take_parts(), self.retry_id.take());
+        let (parts, retry_id) = (attempt.take_parts(), self.retry_id.take());
         let (outcome, receipt) = if parts.is_empty() && retry_id.is_none() {
             (Outcome::Committed, None)
         } else {

@@ -1,6 +1,9 @@
 //! Key expiry: the expiry sweeper frees expired keys on every replica, and the only effect that clients can
 //! observe is that the keys are gone.
 
+use std::thread;
+use std::time::{Duration, Instant};
+
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
 /// The number of expired keys that the client's node has swept, from `INFO`.
@@ -90,4 +93,55 @@ fn every_replica_sweeps_each_expired_key_exactly_once() {
     });
     assert_eq!(restarted_client.run("GET late"), Reply::Null);
     assert_eq!(restarted_client.run("GET e:3"), Reply::bulk("tail"));
+}
+
+/// A script reads a lease before it expires, and renews it afterward. Meanwhile, another client sees the expiry.
+#[test]
+fn a_key_that_a_client_has_seen_expire_is_not_revived_by_a_slow_renewal() {
+    const RENEW: &str = "if redis.call('exists', KEYS[1]) == 0 then return 0 end \
+                         for i = 1, tonumber(ARGV[1]) do end return redis.call('persist', KEYS[1])";
+    const CALIBRATION_ITERATIONS: u32 = 5_000_000;
+    let observers: [fn(&mut Client, &str) -> bool; 3] = [
+        |client, key| client.run(&format!("GET {key}")) == Reply::Null,
+        |client, key| client.run(&format!("EXISTS {key} other")) == Reply::Integer(0),
+        |client, key| {
+            let reap = "redis.call('set', KEYS[1], 1) return redis.call('exists', KEYS[2])";
+            client.call(&[b"EVAL", reap.as_bytes(), b"2", b"reaper", key.as_bytes()]) == Reply::Integer(0)
+        },
+    ];
+    for node_count in [1, 3] {
+        let cluster = Cluster::start_with(node_count, &[]);
+        let (mut holder, mut observer) = (cluster.nodes[0].client(), cluster.nodes[node_count - 1].client());
+        let started_at = Instant::now();
+        let spin = format!("for i = 1, {CALIBRATION_ITERATIONS} do end");
+        holder.call(&[b"EVAL", spin.as_bytes(), b"0"]);
+        let loop_time = started_at.elapsed();
+        // The shorter script commits while the expiry needs a fence, and the longer one after that.
+        for (index, script_time) in [200, 1_500].map(Duration::from_millis).into_iter().enumerate() {
+            let iterations = f64::from(CALIBRATION_ITERATIONS) * script_time.div_duration_f64(loop_time);
+            let iterations = format!("{iterations:.0}");
+            for (observer_index, is_absent) in observers.iter().enumerate() {
+                let key = &format!("lease:{index}:{observer_index}");
+                assert_eq!(holder.run(&format!("SET {key} holder PX 60")), Reply::ok());
+                let (renewal, has_expired) = thread::scope(|scope| {
+                    let renewal = scope.spawn(|| {
+                        holder.call(&[b"EVAL", RENEW.as_bytes(), b"1", key.as_bytes(), iterations.as_bytes()])
+                    });
+                    let mut has_expired = false;
+                    while !has_expired && !renewal.is_finished() {
+                        has_expired = is_absent(&mut observer, key);
+                    }
+                    (renewal.join().unwrap(), has_expired)
+                });
+                if has_expired {
+                    assert_eq!(renewal, Reply::Integer(0), "{key} on {node_count} nodes");
+                    assert_eq!(
+                        observer.run(&format!("GET {key}")),
+                        Reply::Null,
+                        "{key} on {node_count} nodes"
+                    );
+                }
+            }
+        }
+    }
 }

@@ -11,6 +11,7 @@ use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, StringEncoding, UnixMil
 use super::Coordinator;
 use super::cas_vote::Proposal;
 use super::context::Context;
+use super::expiry::fence_version;
 use super::locks::{LockRequest, LockResult, WaitPolicy};
 use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::shell::{CompletionTag, LinkId, OpId, ReadMode, Shell};
@@ -247,10 +248,21 @@ impl CasCondition {
         self.is_newer_than_in_doubt_rmws =
             cx.shell.begin_rmw(cx.key, Version { hlc: ballot, ..self.version });
         cx.read_local(READ_ROUND, ReadMode::Versions, Consistency::One)
-            .map_or(Comparison::Pending, |record| self.compare(&record))
+            .map_or(Comparison::Pending, |record| self.compare(cx, &record))
     }
 
-    fn compare(self, record: &Record) -> Comparison {
+    /// Whether the row was computed before the key expired, and that expiry is [final](super::expiry). A repeated
+    /// proposal is exempt, because another replica may have accepted the row in time.
+    fn is_from_before_expiry(self, cx: &Context<'_>, record: &Record) -> bool {
+        // The tombstone that the expiry sweeper writes keeps the expiry of the value.
+        let swept_expiry = || record.register().filter(|register| register.value.is_none())?.expiry;
+        !matches!(self.mode, CasMode::Repeat { .. })
+            && record.expired_at(cx.now.wall).or_else(swept_expiry).is_some_and(|expiry| {
+                cx.env.expiry_clock(cx.now).is_final(expiry) && self.version < fence_version(expiry)
+            })
+    }
+
+    fn compare(self, cx: &Context<'_>, record: &Record) -> Comparison {
         match () {
             () if record.newest_version() == self.version => Comparison::AlreadyStored,
             () if matches!(self.mode, CasMode::Repeat { .. })
@@ -258,6 +270,7 @@ impl CasCondition {
             {
                 Comparison::Obsolete
             }
+            () if self.is_from_before_expiry(cx, record) => Comparison::Conflict,
             () if self.is_newer_than_in_doubt_rmws && record.digest() == self.expected_digest => {
                 Comparison::Match
             }
@@ -387,7 +400,8 @@ impl Operation for CasReplicaOp {
                 self.on_compared(cx, comparison)
             }
             ResponseBody::Found(record) | ResponseBody::Versions(record) => {
-                self.on_compared(cx, self.condition.compare(&record))
+                let comparison = self.condition.compare(cx, &record);
+                self.on_compared(cx, comparison)
             }
             ResponseBody::Failed(Reason::LargeCollection) => {
                 self.reply_and_remove(cx, &Message::Conflict { request: self.request })

@@ -8,6 +8,7 @@ use std::time::Duration;
 use gyre_storage::{Hlc, KeyRef, Record, Slot, SpillSpace, Version};
 use hashbrown::HashTable;
 
+use super::expiry::ExpiryClock;
 use super::peers::Peers;
 use super::read::{DeltaRepair, LargeFetch};
 use super::replicas::Replicas;
@@ -269,6 +270,10 @@ impl CoordinatorState {
         // The added constant is an odd number, so no ID repeats until all 2^64 have been used. It is also
         // large, so this node is unlikely to reach an ID that another node uses.
         self.config.writer_id.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
+    }
+
+    pub(crate) fn expiry_clock(&self, now: Now) -> ExpiryClock {
+        ExpiryClock { now: now.wall, skew_ms_max: self.clock.skew_ms_max() }
     }
 
     /// A version later than every version that this node has assigned or seen.

@@ -47,6 +47,7 @@ mod cas_replica;
 mod cas_vote;
 mod context;
 mod count;
+mod expiry;
 mod fence;
 mod flush;
 mod forward;

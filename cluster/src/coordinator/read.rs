@@ -11,6 +11,7 @@
 //!    not fetched, but [repaired by deltas](delta).
 //! 4. The coordinator sends each replica the rows that the replica lacks, and replies once a quorum has the
 //!    merged record.
+//! 5. If the key has just [expired], the coordinator fences the writes that would renew it, and reads it again.
 //!
 //! A read therefore returns a record that a quorum is known to hold, or to have replaced with a newer one.
 //! Any later read whose quorum overlaps with that quorum returns the same record or a newer one, so such
@@ -22,18 +23,21 @@
 
 mod delta;
 mod digest_retry;
+mod expired;
 mod fallbacks;
 mod fenced;
+mod hedge;
 mod recheck;
 mod repair;
 mod reply;
 
-use gyre_storage::{KeyRef, Projection, Record};
+use gyre_storage::{KeyRef, Projection, Record, UnixMillis};
 use smallvec::SmallVec;
 
 pub(crate) use self::delta::{DeltaExchangeOp, DeltaRepair};
 use self::digest_retry::DigestRetries;
 pub(crate) use self::digest_retry::LargeFetch;
+use self::expired::{ExpiryFence, recent_expiry};
 pub(super) use self::repair::{apply_rows, send_repair};
 use self::reply::ReplicaReply;
 use super::Coordinator;
@@ -80,14 +84,18 @@ impl Coordinator {
         let local_index = replicas.owner_index_of(cx.env.config.node);
         let is_local_enough =
             local_index.is_some_and(|index| quorum.is_met_with(replicas.countable_replies(bit(index), 0)));
-        if is_local_enough && let Some(record) = cx.read_local(0, mode, level) {
-            return self.report_without_receipt(shell, origin, Outcome::Record(record));
-        }
+        let local_record = match is_local_enough.then(|| cx.read_local(0, mode, level)).flatten() {
+            Some(record) if recent_expiry(cx, &record).is_none() => {
+                return self.report_without_receipt(shell, origin, Outcome::Record(record));
+            }
+            other => other,
+        };
         let mut read = ReadRound::new(cx, replicas, (level, quorum), 0, mode);
-        if is_local_enough {
-            read.schedule_hedge(cx);
-        } else {
-            read.send_initial_requests(cx);
+        read.fences_expiry = true;
+        match local_index.zip(local_record) {
+            Some((index, record)) => read.set_reply(index, ReplicaReply::Record(record)),
+            None if is_local_enough => read.schedule_hedge(cx),
+            None => read.send_initial_requests(cx),
         }
         if let Some(result) = read.advance(cx) {
             return self.report_without_receipt(shell, origin, to_outcome(result));
@@ -129,6 +137,8 @@ enum ReadPhase {
     AwaitShipping { merged: Record, until: MonoMicros },
     /// Waiting until a quorum holds the merged record.
     Repair { merged: Record },
+    /// Waiting until a majority rejects the renewals of an [expired] key.
+    FenceExpiry(ExpiryFence),
 }
 
 /// The state of one read of a key at a given consistency level.
@@ -175,6 +185,10 @@ pub(crate) struct ReadRound {
     must_fetch_whole: bool,
     /// Whether a replica failed the read because a transaction on the key is in doubt.
     is_transaction_in_doubt: bool,
+    /// Whether the read fences a key that has just [expired]. If so, the operation must not hold the key's lock.
+    pub(crate) fences_expiry: bool,
+    /// The expiry time that the read has already fenced.
+    fenced_expiry: Option<UnixMillis>,
 }
 
 impl ReadRound {
@@ -211,14 +225,8 @@ impl ReadRound {
             is_paged_on_peer: false,
             must_fetch_whole: false,
             is_transaction_in_doubt: false,
-        }
-    }
-
-    /// Schedules a *hedged read*: a request to one more replica, which is sent if a reply is late. Does
-    /// nothing if no reply is outstanding or there is no spare replica.
-    fn schedule_hedge(&self, cx: &mut Context<'_>) {
-        if self.mask(ReplicaReply::is_pending) != 0 && self.replicas.len() > self.quorum.needed() {
-            cx.schedule_hedge();
+            fences_expiry: false,
+            fenced_expiry: None,
         }
     }
 
@@ -311,7 +319,8 @@ impl ReadRound {
             *mask |= bit(index);
         }
         let Some(current_reply) = self.replies.get(index) else { return };
-        match (&self.phase, response.body) {
+        match (&mut self.phase, response.body) {
+            (ReadPhase::FenceExpiry(fence), body) => fence.on_reply(index, &body),
             (ReadPhase::Repair { .. }, ResponseBody::Applied | ResponseBody::Superseded { .. }) => {
                 self.quorum.ack(index);
             }
@@ -368,10 +377,14 @@ impl ReadRound {
 
     /// Advances the read as far as the replies received so far allow. Returns `Some` when the read has ended.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
+        self.advance_expiry_fence(cx);
         let result = self.advance_phases(cx)?;
         cx.env.large_fetches.retain(|fetch| fetch.op != cx.op);
         if self.has_found_divergence && result.is_ok() {
             delta::end_delta_repair(cx);
+        }
+        if result.as_ref().is_ok_and(|record| self.begin_expiry_fence(cx, record)) {
+            return self.advance(cx);
         }
         Some(if self.has_fencing_failed() { Err(self.final_failure()) } else { result })
     }
@@ -512,21 +525,6 @@ impl ReadRound {
             self.last_read_mask = requested;
         }
         self.mask(|reply| reply.record().is_some() || reply.is_pending()) != 0
-    }
-
-    /// Hedges a slow read by contacting one more replica. If the consistency level needs only one reply, no
-    /// fallback is contacted. A fallback may not have the key, so its reply could make the read report the
-    /// key as missing just because a replica was slow.
-    pub(crate) fn hedge(&mut self, cx: &mut Context<'_>) {
-        // This method is also called by the timer that ends a pause between digest retries.
-        self.digest_retries.has_timer_fired = true;
-        if matches!(self.phase, ReadPhase::AwaitShipping { .. }) {
-            return self.poll_shipping(cx);
-        }
-        let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });
-        if !is_repairing && self.contact_another(cx, self.quorum.needed() > 1) {
-            cx.env.statistics.speculative_retries += 1;
-        }
     }
 
     /// The error to report for a read that has timed out or can no longer reach its quorum.

@@ -399,6 +399,7 @@ impl RmwOp {
         read.has_found_divergence = std::mem::take(&mut self.has_found_divergence);
         read.can_narrow = matches!(cx.key.projection, Projection::WholeIfReady)
             && self.group.element_ids(&self.rmw).is_some();
+        read.fences_expiry = self.acceptors.is_some() && self.failover.is_none();
         if let Some(first_attempt) = self.failover {
             read.fence_former_primary(cx, first_attempt.requested_at);
         }

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use gyre_storage::{Hlc, KeyRef, Record, Slot, SpilledBlocks, Version};
+use gyre_storage::{Hlc, KeyRef, Record, Slot, SpilledBlocks, UnixMillis, Version};
 
 use super::dependencies::Dependencies;
 use crate::key::KeyBuf;
@@ -44,6 +44,17 @@ pub struct TransactionPart {
     pub(crate) needs_validation: bool,
     /// The rows that the transaction writes in bulk. They are not in `rows`, and are no newer than the newest of those.
     pub(crate) bulk: Option<Box<BulkPart>>,
+    pub(crate) expiry: Option<ExpiryAccess>,
+}
+
+/// How a transaction depends on the expiry time of the record that it has read. An expiry does not change the
+/// record's digest, so participants validate it separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExpiryAccess {
+    /// The transaction has found the key expired, and does not write it.
+    Observed(UnixMillis),
+    /// The transaction has read the key before its expiry, and keeps the key alive beyond that time.
+    Renewed(UnixMillis),
 }
 
 /// The bulk writes of one key. Their chunks are *staged* on the participants before the prepare phase.
@@ -93,6 +104,7 @@ impl TransactionPart {
             rows,
             needs_validation: true,
             bulk: None,
+            expiry: None,
         }
     }
 
@@ -103,6 +115,12 @@ impl TransactionPart {
     /// Whether the transaction writes the key.
     pub fn is_write(&self) -> bool {
         !self.rows.is_absent()
+    }
+
+    /// Whether the transaction has found the key expired. The key is then locked even for a read-only transaction,
+    /// which makes the validation wait for a renewal that is being committed.
+    pub(crate) fn has_observed_expiry(&self) -> bool {
+        matches!(self.expiry, Some(ExpiryAccess::Observed(_)))
     }
 
     /// The number of chunks of bulk writes that the commit has to stage. Each takes a round trip.

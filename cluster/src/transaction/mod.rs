@@ -16,6 +16,6 @@ pub(crate) mod wire;
 mod write_set;
 
 pub(crate) use dependencies::Dependencies;
-pub(crate) use intent::BulkPart;
+pub(crate) use intent::{BulkPart, ExpiryAccess};
 pub use intent::{Intent, TransactionId, TransactionMembers, TransactionPart};
 pub use write_set::{Evaluation, EvaluationCache, WriteSet, WriteSetEnv};

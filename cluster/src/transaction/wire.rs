@@ -10,18 +10,19 @@
 //! ```text
 //! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }
 //! members = slot u16 | epoch u64 | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
-//! part    = database u8 | needs_validation u8 | key: length varint, bytes
+//! part    = database u8 | validation | key: length varint, bytes
 //!           | read_digest u64 | rows: length varint, bytes | option of bulk
 //! bulk    = first chunk u32 | end of chunks u32 | oldest timestamp u64
+//! validation = 0 (none), 1 (digest), or 2 (and an observed expiry) or 3 (and a renewed one) | expiry u64
 //! state   = promised: ballot | option of vote | option of decision u8
 //! vote    = ballot | decision u8
 //! ballot  = round u32 | node u64
 //! ```
 
-use gyre_storage::{Hlc, KeyRef, Record, SLOTS};
+use gyre_storage::{Hlc, KeyRef, Record, SLOTS, UnixMillis};
 
 use super::dependencies::Dependencies;
-use super::intent::BulkPart;
+use super::intent::{BulkPart, ExpiryAccess};
 use super::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord, Vote};
 use super::{Intent, TransactionId, TransactionMembers, TransactionPart};
 use crate::key::KeyBuf;
@@ -50,7 +51,12 @@ impl Intent {
         out.push(u8::from(self.quorum_mode == QuorumMode::Strict));
         put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
         for part in parts {
-            out.extend([part.key().db, u8::from(part.needs_validation)]);
+            out.push(part.key().db);
+            match part.expiry.filter(|_| part.needs_validation) {
+                None => out.push(u8::from(part.needs_validation)),
+                Some(ExpiryAccess::Observed(expiry)) => put_u64(put_tag(&mut out, 2), expiry.0),
+                Some(ExpiryAccess::Renewed(expiry)) => put_u64(put_tag(&mut out, 3), expiry.0),
+            }
             put_length_prefixed(&mut out, part.key().key);
             out.extend_from_slice(&part.read_digest.to_le_bytes());
             put_option(&mut out, part.is_shipped.then_some(&part.dependencies), |out, dependencies| {
@@ -80,7 +86,14 @@ impl Intent {
         let mut parts = Vec::new();
         // No count precedes the parts, so read parts until no bytes remain.
         while reader.expect_end().is_err() {
-            let (db, needs_validation) = (reader.u8()?, reader.bool()?);
+            let db = reader.u8()?;
+            let (needs_validation, expiry) = match reader.u8()? {
+                0 => (false, None),
+                1 => (true, None),
+                2 => (true, Some(ExpiryAccess::Observed(UnixMillis(reader.u64()?)))),
+                3 => (true, Some(ExpiryAccess::Renewed(UnixMillis(reader.u64()?)))),
+                _ => return Err(Malformed),
+            };
             let (key, read_digest) = (KeyBuf::of(KeyRef::new(db, reader.length_prefixed()?)), reader.u64()?);
             let dependencies = reader.option(Dependencies::read)?;
             let (is_shipped, dependencies) = (dependencies.is_some(), dependencies.unwrap_or_default());
@@ -97,6 +110,7 @@ impl Intent {
                 rows,
                 needs_validation,
                 bulk,
+                expiry,
             });
         }
         Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
@@ -239,6 +253,11 @@ mod tests {
                     read_digest,
                     rows,
                     needs_validation,
+                    expiry: match db % 3 {
+                        0 if needs_validation => Some(ExpiryAccess::Observed(UnixMillis(read_digest))),
+                        1 if needs_validation => Some(ExpiryAccess::Renewed(UnixMillis(read_digest))),
+                        _ => None,
+                    },
                     bulk: (db % 2 == 0).then(|| {
                         Box::new(BulkPart {
                             chunks: 1..db.into(),

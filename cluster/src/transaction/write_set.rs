@@ -10,13 +10,13 @@ mod bulk;
 mod evaluation_cache;
 mod remote;
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use gyre_storage::{Cell, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
 use hashbrown::HashTable;
 
-use super::TransactionPart;
 use super::dependencies::Dependencies;
+use super::{ExpiryAccess, TransactionPart};
 use crate::key::KeyBuf;
 use crate::rmw::{self, ExpiryChange, NewRow, Rmw, RmwError, RmwReply, SetCondition, limits};
 use crate::topology::DatabaseRange;
@@ -66,6 +66,9 @@ struct Entry {
     /// collection is fetched instead. If this is `Some`, `current` is only a summary.
     remote_budget_bytes: Option<usize>,
     bulk: Option<Box<bulk::BulkWrites>>,
+    /// Whether the first access to the key was a blind write, so that no result depends on the record that was read.
+    /// `None` before the first access.
+    is_blind: Option<bool>,
 }
 
 /// The context in which a transaction applies a read-modify-write.
@@ -83,6 +86,16 @@ pub struct WriteSetEnv<'a> {
 }
 
 impl Entry {
+    /// How the transaction depends on the key's expiry, if its commands have run at the times in `period`.
+    fn expiry_access(&self, period: &RangeInclusive<UnixMillis>) -> Option<ExpiryAccess> {
+        let original = self.original.as_ref().unwrap_or(&self.current);
+        if self.written_rows.is_absent() {
+            return original.expired_at(*period.end()).map(ExpiryAccess::Observed);
+        }
+        let is_renewed = |expiry: &UnixMillis| self.is_blind != Some(true) && self.current.is_live(*expiry);
+        original.expiry(*period.start()).filter(is_renewed).map(ExpiryAccess::Renewed)
+    }
+
     fn replace_current(&mut self, record: Record) {
         (self.remote_budget_bytes, self.bulk) = (None, None);
         self.original.get_or_insert(std::mem::replace(&mut self.current, record));
@@ -119,6 +132,14 @@ impl WriteSet {
         self.entries.get(self.position(key)?).map(|entry| &entry.current)
     }
 
+    /// Like [`WriteSet::get`], for a command whose result depends on the record.
+    #[inline]
+    pub fn read(&mut self, key: KeyRef<'_>) -> Option<&Record> {
+        let entry = self.position(key).and_then(|position| self.entries.get_mut(position))?;
+        entry.is_blind.get_or_insert(false);
+        Some(&entry.current)
+    }
+
     /// Adds `record` to the read set, unless `key` is already in it.
     pub fn add_to_read_set(&mut self, key: KeyRef<'_>, record: Record) {
         if self.position(key).is_some() {
@@ -146,6 +167,7 @@ impl WriteSet {
             flushed_creation: None,
             remote_budget_bytes: None,
             bulk: None,
+            is_blind: None,
         });
     }
 
@@ -162,7 +184,9 @@ impl WriteSet {
         env: &WriteSetEnv<'_>,
     ) -> Result<RmwReply, RmwError> {
         let position = self.position(key).ok_or(RmwError::BadContext)?;
-        let entry = self.entries.get(position).expect("the position is valid");
+        let entry = self.entries.get_mut(position).expect("the position is valid");
+        let is_blind = matches!(rmw, Rmw::Set { condition: SetCondition::Always, get: false, expiry, .. } if *expiry != ExpiryChange::Keep);
+        entry.is_blind.get_or_insert(is_blind && entry.written_rows.is_absent());
         // An increment uses a cell that no `INCR` outside a transaction overwrites. If the transaction ends up in doubt,
         // its rows may be stored only on other replicas. The node then changes its writer ID, and with it the cell.
         let actor = env.writer_id.wrapping_add(matches!(rmw, Rmw::Add { .. }).into());
@@ -281,9 +305,10 @@ impl WriteSet {
     }
 
     /// Removes all keys, and returns the input of the commit: one [`TransactionPart`] per key, with the
-    /// digest of the record that was read and the rows to write.
-    pub fn take_parts(&mut self) -> Vec<TransactionPart> {
+    /// digest of the record that was read and the rows to write. `period` covers the times at which the commands have run.
+    pub fn take_parts(&mut self, period: &RangeInclusive<UnixMillis>) -> Vec<TransactionPart> {
         let part = |entry: Entry| {
+            let expiry = entry.expiry_access(period);
             // A key that was created and flushed leaves a tombstone, by which `WATCH` detects the write.
             let flushed_creation = entry.flushed_creation.filter(|_| entry.written_rows.is_absent());
             let rows = flushed_creation
@@ -291,6 +316,7 @@ impl WriteSet {
             let bulk = entry.bulk.map(|bulk| Box::new(bulk.into_part()));
             TransactionPart {
                 bulk,
+                expiry,
                 dependencies: entry.dependencies,
                 ..TransactionPart::new(entry.key, entry.read_digest, rows)
             }
@@ -391,7 +417,7 @@ mod tests {
         }
         assert_eq!(run(&mut write_set, b"s", &Rmw::Add { delta: 1 }), Err(RmwError::WrongType));
         assert_eq!(write_set.get(key_ref(b"n")).unwrap().view(NOW), Some(ValueView::Bytes(b"3")));
-        let mut parts = write_set.take_parts();
+        let mut parts = write_set.take_parts(&(NOW..=NOW));
         parts.sort_by(|part, other| part.key().key.cmp(other.key().key));
         let stored = [record_of(b"5"), record_of(b"x"), Record::ABSENT];
         let merged: Vec<Record> =
@@ -408,7 +434,8 @@ mod tests {
         write_set.add_to_read_set(key, record_of(b"5"));
         run(&mut write_set, b"n", &Rmw::Add { delta: 2 }).unwrap();
         run(&mut write_set, b"n", &set(b"1")).unwrap();
-        let cells: Vec<_> = write_set.take_parts()[0].rows.rows(key).map(|row| row.cell).collect();
+        let cells: Vec<_> =
+            write_set.take_parts(&(NOW..=NOW))[0].rows.rows(key).map(|row| row.cell).collect();
         assert_eq!(cells, [gyre_storage::Cell::Register]);
     }
 
@@ -421,8 +448,40 @@ mod tests {
             write_set.add_to_read_set(key, record_of(b"1"));
             run(&mut write_set, b"n", &first).unwrap();
             run(&mut write_set, b"n", &Rmw::Add { delta: 5 }).unwrap();
-            let rows = write_set.take_parts().remove(0).rows;
+            let rows = write_set.take_parts(&(NOW..=NOW)).remove(0).rows;
             assert_eq!(rows, Record::from_register(rows.base(), expiry, Some(value)));
+        }
+    }
+
+    #[test]
+    fn a_part_reports_the_expiry_that_the_transaction_has_observed_or_postponed() {
+        let (key, past, future) = (KeyRef::new(0, b"k"), NOW, UnixMillis(NOW.0 + 1));
+        let keep_ttl = Rmw::Set {
+            value: b"1",
+            encoding: None,
+            condition: SetCondition::Always,
+            expiry: ExpiryChange::Keep,
+            get: false,
+        };
+        let cases = [
+            (past, true, None, Some(ExpiryAccess::Observed(past))),
+            (past, true, Some(set(b"1")), None),
+            (future, true, None, None),
+            (future, true, Some(set(b"1")), Some(ExpiryAccess::Renewed(future))),
+            (future, false, Some(set(b"1")), None),
+            (future, true, Some(keep_ttl), None),
+            (future, true, Some(Rmw::Delete), None),
+        ];
+        for (expiry, is_read, write, expected) in cases {
+            let mut write_set = WriteSet::default();
+            let record = Record::from_register(Version { hlc: Hlc(5), node: 2 }, Some(expiry), Some(b"0"));
+            write_set.add_to_read_set(key, record);
+            if is_read {
+                write_set.read(key).unwrap();
+            }
+            write.iter().for_each(|write| drop(run(&mut write_set, b"k", write).unwrap()));
+            let access = write_set.take_parts(&(NOW..=NOW))[0].expiry;
+            assert_eq!(access, expected, "{expiry:?}, {is_read}, {write:?}");
         }
     }
 

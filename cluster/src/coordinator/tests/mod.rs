@@ -6,6 +6,7 @@
 
 mod counters;
 mod counts;
+mod expiry;
 mod failover;
 mod fence;
 mod groups;

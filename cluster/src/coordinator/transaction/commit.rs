@@ -63,7 +63,7 @@ use crate::outcome::{AbortCause, Failure, Outcome};
 use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Decision, Proposer};
-use crate::transaction::{TransactionId, TransactionMembers, TransactionPart};
+use crate::transaction::{ExpiryAccess, TransactionId, TransactionMembers, TransactionPart};
 
 /// The round number of the prepare requests. A *round number* is embedded in each request ID, so that a reply
 /// can be matched to the step that sent the request. Round 1 is [`VALIDATE_ROUND`].
@@ -126,11 +126,17 @@ impl Coordinator {
             [levels.read, levels.write] =
                 [levels.read, levels.write].map(|level| level.max(Consistency::LocalQuorum));
         }
+        let clock = self.env.expiry_clock(now);
+        for part in &mut parts {
+            part.expiry
+                .take_if(|access| matches!(access, ExpiryAccess::Observed(at) if !clock.needs_fence(*at)));
+        }
         let (mut locks, retry) = retry_id.map(|retry_id| self.take_retry_state(retry_id)).unwrap_or_default();
         if parts.is_empty() || !locks.are_held_for(&parts) || self.overload_error().is_some() {
             locks.release(shell);
             // The first attempt of a read-only transaction takes no locks: see `Intent::needs_locks`.
-            locks = KeyLocks::of(parts.iter().filter(|_| !is_read_only || retry_id.is_some()));
+            let locks_all = !is_read_only || retry_id.is_some();
+            locks = KeyLocks::of(parts.iter().filter(|part| locks_all || part.has_observed_expiry()));
         }
         let mut commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
         commit.retry.has_conflicted |= has_conflicted;

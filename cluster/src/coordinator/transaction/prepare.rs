@@ -6,13 +6,14 @@
 //! The wait-die rule prevents deadlock: a transaction waits for a lock that a younger transaction holds, and
 //! is rejected if an older transaction holds the lock.
 
-use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Version};
+use gyre_storage::{PREFETCH_KEYS_MAX, Projection, UnixMillis, Version};
 
 use super::key_locks::KeyLocks;
 use super::participant::{Requester, reply_message};
 use super::table::{Entry, HeldIntent};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::{Context, CoordinatorState};
+use crate::coordinator::expiry::fence_version;
 use crate::coordinator::locks::{LockResult, WaitPolicy};
 use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use crate::coordinator::rmw_buf::NO_KEY;
@@ -21,7 +22,7 @@ use crate::level::QuorumMode;
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
-use crate::transaction::{Intent, TransactionId, TransactionPart};
+use crate::transaction::{ExpiryAccess, Intent, TransactionId, TransactionPart};
 
 /// The round number of the local reads that validate the keys. A *round number* is embedded in each request
 /// ID, so that a result can be matched to the step that requested it.
@@ -74,6 +75,9 @@ pub(super) fn validate(
     if part.is_write() && !part.is_shipped && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
+    if part.needs_validation && !validate_expiry(cx, part) {
+        return Some(Validation::Changed);
+    }
     // Wait for the whole record, even if it must be loaded from disk. A read with `Projection::WholeIfReady`
     // does not wait for a large collection to load, so a collection that is not kept in the row cache could
     // never be validated.
@@ -82,6 +86,24 @@ pub(super) fn validate(
         key.with_projection(Projection::Whole),
     )?;
     Some(validate_response(part, &ResponseBody::Versions(record)))
+}
+
+/// Fences the [expiry](crate::coordinator::expiry) that the transaction has observed, or checks that no reader can
+/// have observed the expiry that the transaction postpones. The key must be locked.
+fn validate_expiry(cx: &mut Context<'_>, part: &TransactionPart) -> bool {
+    match part.expiry {
+        Some(ExpiryAccess::Observed(expiry)) => {
+            // The limit keeps a wrong time from a peer from blocking later writes.
+            let limit = UnixMillis(cx.now.wall.0 + cx.env.clock.skew_ms_max());
+            cx.shell.record_unknown_outcome(part.key(), fence_version(expiry.min(limit)));
+            true
+        }
+        Some(ExpiryAccess::Renewed(expiry)) if expiry <= cx.now.wall => {
+            !cx.env.expiry_clock(cx.now).is_final(expiry)
+                && cx.shell.begin_rmw(part.key(), fence_version(expiry))
+        }
+        Some(ExpiryAccess::Renewed(_)) | None => true,
+    }
 }
 
 /// Validates `part` against `body`, the result of reading its key from the local store.
@@ -111,8 +133,8 @@ impl Coordinator {
         let Some(intent) = intent.filter(|_| self.overload_error().is_none()) else {
             return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
         };
-        let locks =
-            KeyLocks::of(intent.parts.iter().filter(|part| part.needs_validation && intent.needs_locks()));
+        let needs_lock = |part: &&TransactionPart| intent.needs_locks() || part.has_observed_expiry();
+        let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.needs_validation).filter(needs_lock));
         let encoded_intent = if intent.members.is_some() { bytes.to_vec() } else { Vec::new() };
         let prepare = PrepareOp { link, request, intent, encoded_intent, locks, validating_index: None };
         self.start_operation(
