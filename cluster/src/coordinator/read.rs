@@ -31,7 +31,7 @@ mod recheck;
 mod repair;
 mod reply;
 
-use gyre_storage::{KeyRef, Projection, Record, UnixMillis};
+use gyre_storage::{KeyRef, Projection, Record};
 use smallvec::SmallVec;
 
 pub(crate) use self::delta::{DeltaExchangeOp, DeltaRepair};
@@ -187,8 +187,8 @@ pub(crate) struct ReadRound {
     is_transaction_in_doubt: bool,
     /// Whether the read fences a key that has just [expired]. If so, the operation must not hold the key's lock.
     pub(crate) fences_expiry: bool,
-    /// The expiry time that the read has already fenced.
-    fenced_expiry: Option<UnixMillis>,
+    /// The fence after which the read has started over.
+    last_fence: Option<ExpiryFence>,
 }
 
 impl ReadRound {
@@ -226,7 +226,7 @@ impl ReadRound {
             must_fetch_whole: false,
             is_transaction_in_doubt: false,
             fences_expiry: false,
-            fenced_expiry: None,
+            last_fence: None,
         }
     }
 
@@ -320,7 +320,9 @@ impl ReadRound {
         }
         let Some(current_reply) = self.replies.get(index) else { return };
         match (&mut self.phase, response.body) {
-            (ReadPhase::FenceExpiry(fence), body) => fence.on_reply(index, &body),
+            (ReadPhase::FenceExpiry(fence), body) => {
+                fence.on_reply(index, matches!(body, ResponseBody::Applied));
+            }
             (ReadPhase::Repair { .. }, ResponseBody::Applied | ResponseBody::Superseded { .. }) => {
                 self.quorum.ack(index);
             }

@@ -20,7 +20,7 @@ impl ReadRound {
         self.digest_retries.has_timer_fired = true;
         match self.phase {
             ReadPhase::AwaitShipping { .. } => self.poll_shipping(cx),
-            ReadPhase::FenceExpiry(_) => self.send_expiry_fence(cx),
+            ReadPhase::FenceExpiry(fence) => self.poll_expiry_fence(cx, fence),
             ReadPhase::Repair { .. } => {}
             ReadPhase::GatherReplies | ReadPhase::FetchRecords => {
                 let is_hedged = self.contact_another(cx, self.quorum.needed() > 1);

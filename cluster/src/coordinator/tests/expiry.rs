@@ -111,6 +111,22 @@ fn a_read_waits_for_a_renewal_that_is_being_committed_and_returns_its_row() {
 }
 
 #[test]
+fn a_read_ends_although_the_key_is_always_locked_and_every_new_value_has_expired() {
+    let mut harness = with_lease(Harness::new());
+    harness.lock_key();
+    let tag = harness.read(QUORUM);
+    harness.reply_to_read(&lease());
+    for node in [2, 3] {
+        harness.reply(node, |_, request| Message::Conflict { request });
+    }
+    let rewritten = Record::from_register(version(8), Some(UnixMillis(EXPIRY.0 + 1)), Some(b"next"));
+    harness.shell.record = Some(rewritten.clone());
+    harness.advance_ms(10);
+    harness.reply_to_read(&rewritten);
+    assert_eq!(harness.outcome(tag), Outcome::Record(rewritten));
+}
+
+#[test]
 fn a_single_replica_waits_for_the_lock_until_the_key_needs_no_fence() {
     let mut harness = with_lease(Harness::with_nodes(1, |_| true));
     let tag = harness.read(QUORUM);
