@@ -21,8 +21,10 @@ fn expired_collections_are_deleted_on_every_replica() {
     for key in 0..KEYS {
         assert_eq!(clients[0].run(&format!("HSET h:{key} field value other value")), Reply::Integer(2));
         assert_eq!(clients[1].run(&format!("PEXPIRE h:{key} 1000")), Reply::Integer(1));
+        if key == 0 {
+            assert_eq!(clients[1].run("PERSIST h:0"), Reply::Integer(1));
+        }
     }
-    assert_eq!(clients[1].run("PERSIST h:0"), Reply::Integer(1));
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     let deleted_state = format!("{:?}", Reply::bulk("deleted"));
