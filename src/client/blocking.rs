@@ -234,6 +234,7 @@ async fn suspend<T>(
         result = unblocked => result.map(|()| None),
         output = wakeup => Ok(output),
     };
+    cx.resume_clock();
     // As in Redis, the slow log and the latency metrics exclude the time for which a command was blocked.
     // A blocking command runs alone on its connection, so it is the oldest one.
     if let Some(command) = connection.session.borrow_mut().pipeline.oldest_command() {

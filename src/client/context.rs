@@ -238,11 +238,21 @@ impl CommandContext {
         &self.worker
     }
 
-    /// The wall clock time. It does not advance within a transaction.
+    /// The wall clock time. It does not advance within a transaction, or once the command has begun to read.
+    ///
+    /// A read fences only an expiry that has passed when the replicas respond. If the command evaluated the record at
+    /// a later time, it could report a key as expired that a concurrent write then renews.
     pub fn now(&self) -> UnixMillis {
-        self.transaction
-            .as_ref()
-            .map_or_else(|| self.worker.now().wall, |transaction| transaction.started_at().wall)
+        match &self.transaction {
+            Some(transaction) => transaction.started_at().wall,
+            None => self.effects.first_read_at.get().unwrap_or_else(|| self.worker.now().wall),
+        }
+    }
+
+    /// Lets [`CommandContext::now`] advance until the next read. Call it once the records of all earlier reads have
+    /// been evaluated, and the context is used again.
+    pub fn resume_clock(&self) {
+        self.effects.first_read_at.set(None);
     }
 
     /// Performs a blind write at the connection's write level. `value` is a string, or `None` for a

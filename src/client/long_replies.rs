@@ -220,11 +220,11 @@ async fn run_query(
     level: Level,
     query: Query<'_>,
 ) -> Result<QueryReply, CommandError> {
-    let key = KeyRef::new(db, query.key);
+    let (key, started_at) = (KeyRef::new(db, query.key), worker.now().wall);
     let read =
         worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, level));
     let view = match read.await {
-        Outcome::Record(record) => key_view(&record, worker.now().wall, rand::random()),
+        Outcome::Record(record) => key_view(&record, started_at, rand::random()),
         other => return Err(outcome_error(other)),
     };
     let (command, args) = (query.command, Vec::from_iter(query.args.iter().map(|arg| arg.to_vec())));

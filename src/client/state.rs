@@ -19,6 +19,7 @@ use gyre_cluster::tracking::Invalidation;
 use gyre_commands::footprint::Footprint;
 use gyre_executor::{Executor, Request, RmwChain, Transaction};
 use gyre_protocol::{Parser, Reply, Reservation, Resp, Writer};
+use gyre_storage::UnixMillis;
 use smallvec::SmallVec;
 use tokio::sync::{Mutex, Notify};
 
@@ -383,6 +384,8 @@ pub struct CommandEffects {
     /// The keys that the client's transactions may have changed, each with its database. They are invalidated
     /// on the client's node after the commit.
     pub(super) changed_keys: RefCell<BTreeSet<(u8, Vec<u8>)>>,
+    /// The time at which the command's first read outside a transaction has stopped [its clock](CommandContext::now).
+    pub(super) first_read_at: Cell<Option<UnixMillis>>,
 }
 
 /// One optimistic execution of a batch of transactions on this node. Each retry is a new attempt.

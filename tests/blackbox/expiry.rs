@@ -118,13 +118,16 @@ fn a_key_that_a_client_has_seen_expire_is_not_revived_by_a_slow_renewal() {
         let spin = format!("for i = 1, {CALIBRATION_ITERATIONS} do end");
         holder.call(&[b"EVAL", spin.as_bytes(), b"0"]);
         let loop_time = started_at.elapsed();
-        // The shorter script commits while the expiry needs a fence, and the longer one after that.
-        for (index, script_time) in [200, 1_500].map(Duration::from_millis).into_iter().enumerate() {
-            let iterations = f64::from(CALIBRATION_ITERATIONS) * script_time.div_duration_f64(loop_time);
-            let iterations = format!("{iterations:.0}");
-            for (observer_index, is_absent) in observers.iter().enumerate() {
-                let key = &format!("lease:{index}:{observer_index}");
-                assert_eq!(holder.run(&format!("SET {key} holder PX 60")), Reply::ok());
+        // The short scripts commit while the expiry needs a fence, and the long one after that. The short ones are
+        // repeated, so that the expiry hits the polling observer at different points of a read.
+        let script_times = [150; 10].into_iter().chain([1_500]).map(Duration::from_millis);
+        for (observer_index, is_absent) in observers.iter().enumerate() {
+            let mut expiry_count = 0;
+            for (round, script_time) in script_times.clone().enumerate() {
+                let iterations = f64::from(CALIBRATION_ITERATIONS) * script_time.div_duration_f64(loop_time);
+                let (key, iterations) =
+                    (&format!("lease:{observer_index}:{round}"), format!("{iterations:.0}"));
+                assert_eq!(holder.run(&format!("SET {key} holder PX 30")), Reply::ok());
                 let (renewal, has_expired) = thread::scope(|scope| {
                     let renewal = scope.spawn(|| {
                         holder.call(&[b"EVAL", RENEW.as_bytes(), b"1", key.as_bytes(), iterations.as_bytes()])
@@ -133,17 +136,34 @@ fn a_key_that_a_client_has_seen_expire_is_not_revived_by_a_slow_renewal() {
                     while !has_expired && !renewal.is_finished() {
                         has_expired = is_absent(&mut observer, key);
                     }
-                    (renewal.join().unwrap(), has_expired)
+                    (renewal.join().unwrap(), has_expired || is_absent(&mut observer, key))
                 });
                 if has_expired {
-                    assert_eq!(renewal, Reply::Integer(0), "{key} on {node_count} nodes");
-                    assert_eq!(
-                        observer.run(&format!("GET {key}")),
-                        Reply::Null,
-                        "{key} on {node_count} nodes"
-                    );
+                    expiry_count += 1;
+                    let outcome = (renewal, observer.run(&format!("GET {key}")));
+                    assert_eq!(outcome, (Reply::Integer(0), Reply::Null), "{key} on {node_count} nodes");
                 }
             }
+            assert!(expiry_count > 0, "observer {observer_index} never saw an expiry on {node_count} nodes");
         }
     }
+}
+
+#[test]
+fn migrate_skips_a_key_that_expires_during_the_transfer_of_an_earlier_key() {
+    let (source, target) = (Cluster::start_with(1, &[]), Cluster::start_with(1, &[]));
+    let (mut client, mut observer) = (source.client(0), source.client(0));
+    let port = target.nodes[0].address().port().to_string();
+    let migrate =
+        ["MIGRATE", "127.0.0.1", &port, "", "0", "60000", "KEYS", "first", "lease"].map(str::as_bytes);
+    target.nodes[0].freeze_and_wait();
+    assert_eq!(client.run("SET first value"), Reply::ok());
+    assert_eq!(client.run("SET lease value PX 1000"), Reply::ok());
+    thread::scope(|scope| {
+        let migration = scope.spawn(|| client.call(&migrate));
+        eventually_equals("the lease has expired", &Reply::Null, || observer.run("GET lease"));
+        target.nodes[0].thaw();
+        assert_eq!(migration.join().unwrap(), Reply::ok());
+    });
+    assert_eq!(target.client(0).run("MGET first lease").array(), [Reply::bulk("value"), Reply::Null]);
 }

@@ -75,6 +75,8 @@ pub async fn migrate(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     };
     let _permit = TRANSFERS.acquire().await;
     for key in keys {
+        // The transfers before this one may have taken long, and must not extend this key's TTL.
+        cx.resume_clock();
         let (record, now) = (DynKeyspace::read(cx, cx.db(), key).await?, cx.now());
         let (version, ttl_ms) = (record.newest_version(), record.expiry(now).map_or(0, |at| at.0 - now.0));
         let Reply::Bulk(payload) = dump_record(cx, record, false).await? else { continue };

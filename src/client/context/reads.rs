@@ -214,6 +214,7 @@ impl CommandContext {
         match &self.transaction {
             Some(transaction) => transaction.read(self, key).await,
             None => {
+                self.effects.first_read_at.set(Some(self.now()));
                 self.worker
                     .execute(|core, shell, now, tag| core.read(shell, now, tag, key, read_mode, level))
                     .await

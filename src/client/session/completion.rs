@@ -8,6 +8,7 @@ use std::rc::Rc;
 use gyre_cluster::control::SLOW_COMMAND_US;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
+use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::Flags;
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
@@ -83,7 +84,7 @@ impl Session {
         record: &Record,
         tick: &Tick<'_>,
     ) {
-        let now = tick.now.wall;
+        let now = read_time(pending, tick);
         self.connections.metrics.count_lookup(record.is_live(now));
         let request = request.filter(|_| !matches!(pending.shape, ReplyShape::Value));
         let Some(request) = request else {
@@ -107,7 +108,7 @@ impl Session {
         record: &Record,
         tick: &Tick<'_>,
     ) {
-        let now = tick.now.wall;
+        let now = read_time(pending, tick);
         let Some(request) = request.filter(|_| !matches!(pending.shape, ReplyShape::Value)) else {
             // The record keeps the string that this call assembles.
             return match with_page_reads(|| record.view(now)) {
@@ -163,6 +164,7 @@ impl Session {
             for (mut result, request) in results.into_iter().zip(&requests) {
                 if result == Err(CommandError::NeedsOffload) {
                     let command = table::resolve(request.args()).expect("the command has started");
+                    cx.resume_clock();
                     result = execute(&cx, command, request).await;
                 }
                 let Some(sequence) = next.take() else { continue };
@@ -354,6 +356,12 @@ impl Session {
         let (address, name) = (self.entry.address, &self.settings.name);
         self.connections.shared.slowlog.record(entries_max, duration_us, unix_seconds, args, address, name);
     }
+}
+
+/// The time at which the read `pending` evaluates its record: its start, for the reason that
+/// [`CommandContext::now`] gives.
+fn read_time(pending: &PendingCommand, tick: &Tick<'_>) -> UnixMillis {
+    tick.node.clock.time_at(MonoMicros(pending.started_us)).wall
 }
 
 /// The reply of the read-only command `pending`, whose key has `record`; `None` if it must be sent in pieces.
