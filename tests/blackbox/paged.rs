@@ -458,6 +458,7 @@ fn no_command_fetches_a_large_collection_while_its_primary_rebuilds_or_most_repl
     cluster.nodes[wiped].kill();
     cluster.nodes[wiped].lose_disk();
     cluster.nodes[wiped].restart();
+    cluster.nodes[wiped].client_when_ready();
     cluster
         .nodes
         .iter()
