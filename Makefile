@@ -63,7 +63,12 @@ build: deps ## build the server (about a quarter of an hour the first time)
 run: build ## start a local three-node cluster (NODES=3 PORT=6379); Ctrl-C stops it
 	$(GYRE) dev --nodes $(NODES) --port $(PORT)
 
-test: check blackbox compat ## run the suite that guards a change, as CI does: at least one test of every kind
+# `check` and `compat` run side by side, because the release build ends on one core and the compatibility tests mostly
+# wait. Both need RocksDB, so it is compiled first. The black-box tests have timeouts, and get the machine to themselves.
+test: deps ## run the suite that guards a change, as CI does: at least one test of every kind
+	scripts/rocksdb.sh
+	echo check compat | xargs --max-args 1 --max-procs 2 $(MAKE)
+	$(MAKE) blackbox
 
 quick: deps lint-pure ## check formatting, run the lints and tests that do not need RocksDB, and simulate 100 clusters (about 90 seconds)
 	cargo test -q $(PURE)
