@@ -55,7 +55,7 @@ pub(crate) fn row_from_key_view(record: &Record, key_view: KeyView, now: UnixMil
         // A HyperLogLog that is one of several siblings cannot be updated in place, so its whole value is
         // written to a new register row.
         let merged_sketch = key_view.sketch().ok().flatten().unwrap_or_default();
-        return Some(NewRow::register(merged_sketch.into_bytes(), None, record.expiry(now), now));
+        return Some(NewRow::register(merged_sketch.into_compact_bytes(), None, record.expiry(now), now));
     }
     let mut patch = key_view.into_patch();
     if patch.is_empty() {
