@@ -101,8 +101,12 @@ impl Store {
         let _in_flight_guard = self.tree.marks.register_commit();
         let flush_versions = self.flush_versions.all();
         let sweep_result = self.sweep_entries(&acquired_entries, now, &flush_versions);
-        let results =
-            sweep_result.as_deref().unwrap_or_default().iter().copied().chain(std::iter::repeat(None));
+        let results = sweep_result
+            .as_deref()
+            .unwrap_or_default()
+            .iter()
+            .copied()
+            .chain(std::iter::repeat(EntryResult::default()));
         let mut transitions = Vec::new();
         for (due, result) in acquired_entries.into_iter().zip(results) {
             self.paged.find(KeyRef::new(due.db, &due.key)).inspect(|collection| collection.invalidate_head());
@@ -113,14 +117,14 @@ impl Store {
                 continue;
             }
             let is_newest = self.end_sweeping(due);
-            let Some(SweptRow { bytes_freed, has_elements, transition }) = result else { continue };
+            if result.awaits_deletion {
+                step.expired.push((due.db, due.key.clone()));
+            }
+            let Some(SweptRow { bytes_freed, transition }) = result.swept_row else { continue };
             step.rows_swept += 1;
             step.bytes_freed += bytes_freed;
             if is_newest {
                 transitions.push((KeyRef::new(due.db, &due.key).slot(), due.db, transition));
-            }
-            if has_elements {
-                step.expired.push((due.db, due.key.clone()));
             }
         }
         self.key_counts.apply(&transitions, &flush_versions);
@@ -227,23 +231,27 @@ impl Store {
     }
 
     /// Sweeps the rows of `entries`, which [`Store::begin_sweeping`] must have registered. Returns one result
-    /// per entry, which is `None` if there was nothing to sweep.
+    /// per entry.
     fn sweep_entries(
         &self,
         entries: &[&DueEntry],
         now: UnixMillis,
         flush_versions: &[Version],
-    ) -> Result<Vec<Option<SweptRow>>, StorageError> {
-        let (mut batch, mut swept_rows) = (Batch::default(), Vec::with_capacity(entries.len()));
+    ) -> Result<Vec<EntryResult>, StorageError> {
+        let (mut batch, mut results) = (Batch::default(), Vec::with_capacity(entries.len()));
         for entry in entries {
             // Delete the entry first, because sweeping the row may add a new index entry for that row.
             batch.delete(Family::Expiry, &expiry::index_key(entry));
             let flush_version = flush_version::for_db(flush_versions, entry.db);
-            swept_rows.push(self.sweep_row(entry, now, flush_version, &mut batch)?);
+            let result = self.sweep_row(entry, now, flush_version, &mut batch)?;
+            if result.awaits_deletion {
+                batch.put(Family::Expiry, &expiry::index_key(entry), &[]);
+            }
+            results.push(result);
         }
 
         self.write_unsynced(&mut batch)?;
-        Ok(swept_rows)
+        Ok(results)
     }
 
     /// Adds the swept form of the row of `entry` to `batch`, if that row is the newest of its cell and has an
@@ -254,11 +262,11 @@ impl Store {
         now: UnixMillis,
         flush_version: Version,
         batch: &mut Batch,
-    ) -> Result<Option<SweptRow>, StorageError> {
+    ) -> Result<EntryResult, StorageError> {
         let key = KeyRef::new(entry.db, &entry.key);
         let mut key_prefix = Vec::new();
         put_key(&mut key_prefix, key);
-        let (mut swept_row, mut has_siblings, mut has_elements) = (None, false, false);
+        let (mut result, mut has_siblings, mut has_elements) = (EntryResult::default(), false, false);
         // Whether a newer row has changed the key's expiry since the row of `entry` was written.
         let mut is_expiry_changed = false;
         self.engine.walk_key(&key_prefix, Tier::Disk, &mut |row_key, row_value| {
@@ -296,12 +304,22 @@ impl Store {
                 before,
                 after: EffectiveExpiry::ABSENT,
             });
-            swept_row = bytes_freed.map(|bytes_freed| SweptRow { bytes_freed, transition, has_elements });
+            result.swept_row = bytes_freed.map(|bytes_freed| SweptRow { bytes_freed, transition });
+            result.awaits_deletion = has_elements && entry.version > flush_version;
             // A long string is stored in separate parts after its row. Continue the walk to delete them too.
             Ok(if value.long_string_len > 0 { Advance::NextCell } else { Advance::Stop })
         })?;
-        Ok(swept_row)
+        Ok(result)
     }
+}
+
+/// The result of processing an entry of the expiry index.
+#[derive(Clone, Copy, Debug, Default)]
+struct EntryResult {
+    /// `None` if there was nothing to sweep.
+    swept_row: Option<SweptRow>,
+    /// Whether the row is a string that also has elements. The entry then stays until the primary has deleted the key.
+    awaits_deletion: bool,
 }
 
 /// The result of sweeping a row.
@@ -309,8 +327,6 @@ impl Store {
 struct SweptRow {
     /// Number of bytes freed.
     bytes_freed: u64,
-    /// Whether the row was a string that also has elements.
-    has_elements: bool,
     /// The key's state (whether it exists, and until when) before and after the sweep, which is used to
     /// update the key counts. It applies only if the swept row is the key's newest.
     transition: ExpiryTransition,

@@ -133,6 +133,10 @@ fn a_string_rewritten_as_chunks_is_read_without_its_original_parts(disk: &Disk) 
         (vec![(0, b"k".to_vec())], 1),
         "the primary must delete the chunks"
     );
+    let reported_count = || store.sweep(SweepPass::default(), NOW, 100).unwrap().expired.len();
+    assert_eq!(reported_count(), 1, "the first attempt to delete the key may have failed");
+    commit(&store, &[delete(b"k", 3)]);
+    assert_eq!(reported_count(), 0);
 }
 
 #[test]
