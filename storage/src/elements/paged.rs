@@ -119,7 +119,6 @@ impl Elements {
         );
         let next = tombstones.next().map(|(id, _)| id);
         purged.into_iter().for_each(|(id, _)| self.remove_tombstone(id));
-        self.expiry_override.take_if(|(version, expiry)| expiry.is_none() && version.hlc <= gc_watermark);
         if next.is_none() && self.newest_version.hlc <= gc_watermark {
             // The newest row may be gone. Some digests cover its version, which must therefore be the same as on a
             // replica that reads the remaining rows.

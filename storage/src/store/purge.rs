@@ -7,7 +7,7 @@
 use super::Store;
 use super::hints::{PASS_ATTEMPTS_MAX, delete_rows};
 use crate::batch::Batch;
-use crate::elements::Elements;
+use crate::elements::{ElementId, Elements};
 use crate::error::StorageError;
 use crate::key::{KeyRef, Slot};
 use crate::purge::GcWatermark;
@@ -267,11 +267,12 @@ fn is_obsolete(row: &Row<'_>, record: &Record) -> bool {
         (Cell::Counter { .. }, Body::Counter { base, .. }) => base < record.base(),
         (Cell::Siblings { actor }, _) => !record.has_sibling_cell_of(actor),
         // An element's tombstone is obsolete too. The caller removes only rows up to the GC watermark, so no
-        // replica still has an older row that the tombstone must suppress.
+        // replica still has an older row that the tombstone must suppress. The tombstone of the expiry stays,
+        // because it also overrides the expiry in the register.
         (Cell::Element { id }, body) => {
             let is_trimmed = |elements: &Elements| elements.is_trimmed(id, row.version, body.bytes());
             row.version <= record.base()
-                || body == Body::Tombstone
+                || body == Body::Tombstone && id != ElementId::EXPIRY
                 || record.elements().is_some_and(is_trimmed)
         }
         _ => false,

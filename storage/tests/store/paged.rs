@@ -282,7 +282,11 @@ fn tombstone_gc_shrinks_the_pages_and_finally_drops_them(disk: &Disk) {
     write(&store, 3, (50..100).map(|member| (member, None)));
     purge_up_to(&store, 3);
     assert_matches_rows(&store);
-    assert_eq!(store.load(key()).unwrap().elements().unwrap().rows().count(), 50);
+    assert_eq!(
+        store.load(key()).unwrap().elements().unwrap().rows().count(),
+        51,
+        "the removal of the expiry stays"
+    );
     write(&store, 4, (2..50).map(|member| (member, None)));
     purge_up_to(&store, 4);
     settle(&store);
