@@ -145,11 +145,12 @@ impl ChangeIndex {
         self.append(sequence, &entries, batch);
     }
 
-    /// Like [`ChangeIndex::log_rows`], for a batch that removes rows of `key` which other replicas may keep.
-    pub(crate) fn log_removal(&self, key: KeyRef<'_>, batch: &mut Batch) {
+    /// Like [`ChangeIndex::log_rows`], for a change of `key` that other replicas need not share, such as a removal
+    /// of rows that they keep. The next session compares the key itself.
+    pub(crate) fn log_local_change(&self, key: KeyRef<'_>, batch: &mut Batch) {
         if let Some((sequence, stamp)) = self.begin_entry() {
             let mut entries = Vec::new();
-            // The hash must not equal that of a removal on another replica, which may remove other rows.
+            // The hash must not equal that of a local change on another replica, which may affect other rows.
             Entry { prefix: key.prefix(), stamp, hash: mix(key.hash64(), self.salt) }.put(&mut entries);
             self.append(sequence, &entries, batch);
         }

@@ -36,7 +36,7 @@ impl Visibility {
     /// Applies the GC watermark of `slot` to `record`. Does not apply the flush version.
     pub(crate) fn apply_gc_watermark(&self, slot: Slot, record: Record) -> Record {
         match self.gc_watermarks.get(usize::from(slot)) {
-            Some(watermark) if record.is_dead_at(watermark.hidden) => {
+            Some(watermark) if record.has_hidden_rows(watermark.hidden) => {
                 record.apply_gc_watermark(watermark.hidden)
             }
             _ => record,

@@ -147,11 +147,6 @@ impl WriteSet {
         }
         let read_digest = record.digest();
         let (current, original) = match self.flush_version(key.db) {
-            // A purge marker (the placeholder for a garbage-collected key) ignores flush versions. Replace
-            // it, so that later writes get versions above the flush version.
-            Some(version) if record.is_purge_marker() => {
-                (Record::ABSENT.apply_flush_version(version), Some(record))
-            }
             Some(version) => (record.apply_flush_version(version), Some(record)),
             None => (record, None),
         };

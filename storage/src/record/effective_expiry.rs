@@ -69,6 +69,10 @@ impl Record {
     /// If the key has expired, the version of a tombstone that deletes it as of its expiry. All datacenters compute the
     /// same version, so the counters and elements that they write afterward merge.
     pub fn expiry_tombstone(&self, now: UnixMillis) -> Option<Version> {
+        if self.is_purge_marker() {
+            // A tombstone at or below the GC watermark would itself be hidden.
+            return self.purge_marker_base();
+        }
         let expiry = self.string_expiry().filter(|_| self.has_expired(now) && !self.has_siblings())?;
         let newest = self.elements().map_or(Version::ZERO, Elements::newest_version).max(self.base());
         Some(Version {

@@ -220,7 +220,7 @@ impl Record {
     /// placeholder for a deleted or expired key that tombstone GC hides. Replicas that do not hide the key
     /// yet may still return its old rows. The returned base is just above the GC watermark, so it supersedes
     /// those rows. All nodes with the same watermark compute the same base.
-    fn purge_marker_base(&self) -> Option<Version> {
+    pub(super) fn purge_marker_base(&self) -> Option<Version> {
         let purge_marker = self.register().filter(|_| self.is_purge_marker())?;
         Some(Version { hlc: Hlc::from_millis(purge_marker.expiry?.0.saturating_add(1)), node: 0 })
     }

@@ -111,9 +111,13 @@ impl Record {
     /// Whether the register or the elements hold a string, which may have expired. Counter cells and siblings
     /// are not considered.
     pub(super) fn has_string(&self) -> bool {
-        let has_value = self.register().is_some_and(|register| register.value.is_some());
-        let Some(elements) = self.elements() else { return has_value };
-        has_value && !elements.is_rewritten() || elements.has_string()
+        self.has_string_in_register() || self.elements().is_some_and(Elements::has_string)
+    }
+
+    /// Whether the register holds a value that no elements have replaced.
+    pub(super) fn has_string_in_register(&self) -> bool {
+        self.register().is_some_and(|register| register.value.is_some())
+            && !self.elements().is_some_and(Elements::is_rewritten)
     }
 
     /// Whether the key holds a string or a counter, which may have expired. Siblings are not considered.

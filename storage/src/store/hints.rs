@@ -228,7 +228,7 @@ impl Store {
         self.check_poison()?;
         self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, add_deletions, |batch| {
             let pending_marks = self.tree.begin_commit(batch);
-            self.change_index.log_removal(key, batch);
+            self.change_index.log_local_change(key, batch);
             self.write_and_drop_pages(key, batch, |batch| self.write_unsynced(batch))?;
             let _in_flight_guard = pending_marks.confirm_written();
             self.key_counts

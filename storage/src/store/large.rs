@@ -79,11 +79,17 @@ impl Store {
             bytes += row_bytes(content);
             ElementAction::Keep
         })?;
-        // Omit a key that is dead (deleted or expired as of the tombstone GC watermark). One page does not
-        // show whether the whole key is dead, so if the page looks dead, check all elements of the key.
-        let (record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
-        if record.is_dead_at(hidden) && reader.read_summary(|_, _| false)?.into_record().is_dead_at(hidden) {
-            return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });
+        // Omit the rows that tombstone GC hides. One page does not show whether the key has such rows, so if the
+        // page suggests it, check all elements of the key.
+        let (mut record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
+        if record.has_hidden_rows(hidden) {
+            let summary = reader.read_summary(|_, _| false)?.into_record();
+            if summary.is_dead_at(hidden) {
+                return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });
+            }
+            if summary.is_recreated_after(hidden) {
+                record = summary.apply_gc_watermark(hidden).with_collection(record.collection().cloned());
+            }
         }
         Ok(ElementsPage { record: self.apply_flush_version(key.db, record), next })
     }

@@ -78,7 +78,10 @@ impl Store {
         // Return the marker until all replicas hide the key. An increment that reads the marker writes a new
         // register row as the base of its counter cell. Without that row, a replica that still sees the key's
         // tombstone would discard the counter cell.
-        if visible_record.is_purge_marker() && record.is_dead_at(watermark.confirmed) {
+        if visible_record.is_purge_marker()
+            && record.is_dead_at(watermark.confirmed)
+            && !record.must_be_superseded()
+        {
             Record::ABSENT
         } else {
             visible_record
@@ -108,21 +111,25 @@ impl Store {
             detail: Detail::ElementTombstone(&visibility, watermark),
         };
         let mut step = PurgeStep::default();
-        let mut candidates: Vec<(u8, Vec<u8>)> = Vec::new();
+        let (mut candidates, mut keys_to_compare) = (Vec::new(), Vec::new());
         step.next = scan::for_each_key(self.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
             step.keys_scanned = scanned_key.keys_scanned;
-            if let Some((db, key, record)) = scanned_key.entry
-                && has_purgeable_rows(
-                    &record,
-                    (scanned_key.sibling_cell_count, scanned_key.element_count),
-                    watermark,
-                )
-            {
-                candidates.push((db, key.to_vec()));
+            if let Some((db, key, record)) = scanned_key.entry {
+                let cell_counts = (scanned_key.sibling_cell_count, scanned_key.element_count);
+                if has_purgeable_rows(&record, cell_counts, watermark) {
+                    candidates.push((db, key.to_vec()));
+                } else if record.may_have_unhidden_rows(watermark) {
+                    keys_to_compare.push((db, key.to_vec()));
+                }
             }
             scanned_key.keys_scanned < keys_max
         })?;
-        self.purge_keys(&candidates, watermark, &mut step)?;
+        for (db, name) in candidates {
+            if self.purge_key(KeyRef::new(db, &name), watermark, &mut step)?.may_have_unhidden_rows {
+                keys_to_compare.push((db, name));
+            }
+        }
+        self.request_comparison(&keys_to_compare)?;
         self.purge_passes.lock().record(slot, watermark, &step);
         Ok(step)
     }
@@ -156,39 +163,49 @@ impl Store {
         Ok(steps)
     }
 
-    fn purge_keys(
+    /// Removes the purgeable rows of `key`, and returns the summary of the last batch.
+    fn purge_key(
         &self,
-        candidates: &[(u8, Vec<u8>)],
+        key: KeyRef<'_>,
         watermark: Hlc,
         step: &mut PurgeStep,
-    ) -> Result<(), StorageError> {
-        for (db, name) in candidates {
-            let key = KeyRef::new(*db, name);
-            let (mut purgeable, rows_purged_before) =
-                (PurgeableRows { has_more: true, ..PurgeableRows::default() }, step.rows_purged);
-            while purgeable.has_more {
-                let found = std::cell::Cell::new(PurgeableRows::default());
-                let add_deletions = |batch: &mut Batch| {
-                    self.find_purgeable_rows(key, watermark, batch).map(|rows| found.set(rows))
-                };
-                let write = |batch: &mut Batch| match found.get().is_dead {
-                    true => self.write_and_drop_pages(key, batch, |batch| self.write_unsynced(batch)),
-                    false => self.write_unsynced(batch),
-                };
-                let removal_result = self.remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, write)?;
-                step.keys_skipped += usize::from(removal_result.is_none());
-                if removal_result != Some(true) {
-                    break;
-                }
-                purgeable = found.get();
-                step.rows_purged += purgeable.row_count;
-                step.keys_purged += usize::from(purgeable.is_dead);
+    ) -> Result<PurgeableRows, StorageError> {
+        let rows_purged_before = step.rows_purged;
+        let found = std::cell::Cell::new(PurgeableRows { has_more: true, ..PurgeableRows::default() });
+        while found.get().has_more {
+            let add_deletions = |batch: &mut Batch| {
+                self.find_purgeable_rows(key, watermark, batch).map(|rows| found.set(rows))
+            };
+            let write = |batch: &mut Batch| match found.get().is_dead {
+                true => self.write_and_drop_pages(key, batch, |batch| self.write_unsynced(batch)),
+                false => self.write_unsynced(batch),
+            };
+            let removal_result = self.remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, write)?;
+            step.keys_skipped += usize::from(removal_result.is_none());
+            if removal_result != Some(true) {
+                break;
             }
-            if step.rows_purged > rows_purged_before {
-                self.purge_pages(key, watermark)?;
-            }
+            step.rows_purged += found.get().row_count;
+            step.keys_purged += usize::from(found.get().is_dead);
         }
-        Ok(())
+        if step.rows_purged > rows_purged_before {
+            self.purge_pages(key, watermark)?;
+        }
+        Ok(found.get())
+    }
+
+    /// Makes the next incremental anti-entropy session compare `keys`. A replica that had already purged one of
+    /// them has committed the same new rows, so the change indexes would not show that the replicas differ.
+    fn request_comparison(&self, keys: &[(u8, Vec<u8>)]) -> Result<(), StorageError> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        let pending_marks = self.tree.begin_commit(&mut batch);
+        for (db, name) in keys {
+            self.change_index.log_local_change(KeyRef::new(*db, name), &mut batch);
+        }
+        self.write_unsynced(&mut batch).map(|()| drop(pending_marks.confirm_written()))
     }
 
     /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at `watermark`. Must not
@@ -217,23 +234,33 @@ impl Store {
             should_delete
         })?;
         let has_more = deleted_count >= BATCH_ROWS_MAX;
-        if has_more || !record.is_dead_at(watermark) {
-            return Ok(PurgeableRows { is_dead: false, has_more, row_count });
+        let may_have_unhidden_rows = record.may_have_unhidden_rows(watermark);
+        if has_more || !record.has_hidden_rows(watermark) {
+            return Ok(PurgeableRows { is_dead: false, has_more, row_count, may_have_unhidden_rows });
         }
-        batch.clear();
-        let row_count = delete_rows(engine, key, batch, |row| row.version.hlc <= watermark)?;
-        Ok(PurgeableRows { is_dead: true, has_more, row_count })
+        let row_count = if record.is_dead_at(watermark) {
+            batch.clear();
+            delete_rows(engine, key, batch, |row| row.version.hlc <= watermark)?
+        } else {
+            // A recreated key keeps its elements. Its obsolete rows are already in the batch.
+            let is_hidden =
+                |row: &Row<'_>| row.version.hlc <= watermark && !matches!(row.cell, Cell::Element { .. });
+            row_count + delete_rows(engine, key, batch, |row| is_hidden(row) && !is_obsolete(row, &record))?
+        };
+        Ok(PurgeableRows { is_dead: true, has_more, row_count, may_have_unhidden_rows })
     }
 }
 
 /// A summary of the rows of one key that tombstone GC can remove.
 #[derive(Clone, Copy, Debug, Default)]
 struct PurgeableRows {
-    /// Whether the whole key is dead.
+    /// Whether the key is dead, or was dead before it was recreated.
     is_dead: bool,
     /// Whether the batch is full, so that more removable rows may remain.
     has_more: bool,
     row_count: usize,
+    /// See [`Record::may_have_unhidden_rows`].
+    may_have_unhidden_rows: bool,
 }
 
 /// Whether the key of `record` has rows for tombstone GC to remove. `sibling_cell_count` and `element_count`
@@ -250,7 +277,7 @@ fn has_purgeable_rows(
     {
         return true;
     }
-    record.is_dead_at(watermark)
+    record.has_hidden_rows(watermark)
         || sibling_cell_count > record.sibling_cell_count()
         || record.counters().any(|cell| cell.base < base && cell.version.hlc <= watermark)
 }

@@ -17,8 +17,8 @@ use crate::common::{
 use gyre_storage::siblings::NO_CONTEXT_ACTOR;
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    Body, Cell, GcWatermark, Hlc, KeyRef, PREFIX_END, PurgeStep, Record, Row, Slot, SlotSet, Store,
-    SweepPass, UnixMillis, ValueView, Version,
+    Body, Cell, ChangeWindow, GcWatermark, Hlc, KeyRef, PREFIX_END, PurgeStep, Record, Row, Slot, SlotSet,
+    Store, SweepPass, UnixMillis, ValueView, Version,
 };
 use proptest::prelude::*;
 
@@ -53,6 +53,7 @@ contract! {
     a_key_is_dead_once_all_its_siblings_are_deleted_or_expired,
     only_superseded_sibling_cells_are_purged,
     a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase,
+    rows_that_a_write_makes_visible_again_are_compared_by_incremental_repair,
     merkle_digests_are_the_same_before_and_after_a_purge,
     a_key_with_a_hint_is_not_purged,
     a_slot_is_purged_in_steps_of_limited_size,
@@ -155,7 +156,7 @@ fn live_keys_and_newer_rows_are_not_purged(disk: &Disk) {
         assert_eq!(&read(&store, key), before, "{}", String::from_utf8_lossy(key));
         assert_eq!(purge(&store, key).rows_purged, 0);
     }
-    assert!(read(&store, b"expired").is_absent());
+    assert!(read(&store, b"expired").is_purge_marker());
     assert_eq!(purge(&store, b"expired").keys_purged, 1, "purging does not need the expiry sweeper");
     assert!(
         store.due_entries(UnixMillis(20), 9).unwrap().is_empty(),
@@ -278,7 +279,7 @@ fn a_key_is_dead_once_all_its_siblings_are_deleted_or_expired(disk: &Disk) {
     // of the next sibling includes that write, so the sibling replaces the written value. The sibling then
     // expires.
     commit(&store, &[siblings(1, ms(5), base, &[(NO_CONTEXT_ACTOR, ms(1))], &[(ms(5), Some(7))])]);
-    assert!(read(&store, b"k").is_absent());
+    assert!(read(&store, b"k").is_purge_marker(), "a new write must supersede the replaced value");
     let step = purge(&store, b"k");
     assert_eq!((step.keys_purged, step.rows_purged, keys_on_disk(&store)), (1, 3, 0));
     assert_eq!(digest(&store).keys, 0);
@@ -330,6 +331,23 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
     assert_eq!(purge(&store, b"k").rows_purged, 2);
     assert_eq!(read(&store, b"k"), record_before_purge);
+}
+
+fn rows_that_a_write_makes_visible_again_are_compared_by_incremental_repair(disk: &Disk) {
+    let stores = [disk.open(), Disk::memory().open()];
+    // Only the first replica still has the expired sibling.
+    commit(&stores[0], &[siblings(1, ms(2), Version::ZERO, &[], &[(ms(2), Some(4))])]);
+    let [first_changes, second_changes] = stores.each_ref().map(|store| {
+        raise_watermarks(store, &[b"k"], watermark(5, 5, 5));
+        store.begin_comparison(&SlotSet::all(), hlc_at(6)).unwrap();
+        commit(store, &[counter(b"k", 2, ms(8), Version::ZERO, 7)]);
+        purge(store, b"k");
+        store.begin_comparison(&SlotSet::all(), hlc_at(9)).unwrap();
+        let window = ChangeWindow { since: hlc_at(6), until: hlc_at(9) };
+        store.change_digests(window, &[PrefixRange::ALL]).unwrap().unwrap()
+    });
+    assert_ne!(digest(&stores[0]), digest(&stores[1]));
+    assert_ne!(first_changes, second_changes);
 }
 
 fn merkle_digests_are_the_same_before_and_after_a_purge(disk: &Disk) {
@@ -524,5 +542,15 @@ proptest! {
         }
         prop_assert_eq!(digest(&stores[0]), digest(&stores[1]));
         prop_assert_eq!(digest(&stores[0]), digest(&stores[2]));
+    }
+}
+
+#[test]
+fn a_write_to_a_hidden_key_is_based_on_a_version_above_the_watermark_and_the_flush_version() {
+    let purge_marker = Record::from_row(&delete(b"k", ms(3))).apply_gc_watermark(hlc_at(5));
+    assert!(purge_marker.expiry_tombstone(UnixMillis(9)).unwrap().hlc > hlc_at(5));
+    for flush_version in [version(ms(1), 1), version(ms(8), 1)] {
+        let base = purge_marker.apply_flush_version(flush_version).sibling_state().base;
+        assert!(base >= flush_version && base.hlc > hlc_at(5), "{base:?}");
     }
 }

@@ -229,6 +229,12 @@ fn ordinary_seeds_that_once_failed_pass() {
     }
 }
 
+/// An increment made a hidden sibling cell visible again, but not on a replica that had been rebuilt without it.
+#[test]
+fn a_tombstone_gc_seed_that_once_failed_passes() {
+    run_tombstone_gc(11..12);
+}
+
 #[test]
 fn transaction_seeds_that_once_failed_pass() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
