@@ -17,7 +17,8 @@ const RANGES_PER_MESSAGE_MAX: usize = 1_024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotGcProgress {
     /// The time up to which anti-entropy has verified the replica's copy of the slot against every other
-    /// replica.
+    /// replica. It is zero until the replica has removed the rows that it hides, which keeps the other replicas
+    /// from advancing to a watermark that this replica cannot adopt yet.
     pub verified_time: Hlc,
     /// The watermark up to which the replica hides dead (deleted or expired) keys.
     pub hidden: Hlc,

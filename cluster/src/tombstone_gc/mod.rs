@@ -31,6 +31,8 @@
 //! Otherwise a counter could be lost. Suppose that an increment of a dead key starts a new counter while the
 //! key's tombstone is still on disk. If `hidden` then advanced past the counter's version, the counter would
 //! be mistaken for a part of the dead key, and would be hidden and removed along with the tombstone.
+//! The other replicas wait for that replica: while their `hidden` watermarks differ, so do their digests of a
+//! dead key, and a compare-and-set on that key cannot succeed.
 //!
 //! Unless a replica loses data, its progress only moves forward, so the times that it reports stay valid as
 //! lower bounds. The protocol therefore needs no synchronized rounds, leader or votes. Each replica raises
@@ -97,8 +99,9 @@ struct SlotState {
 
 impl SlotState {
     fn progress(&self) -> SlotGcProgress {
+        let has_removed_hidden_rows = self.removed_up_to >= self.watermark.hidden;
         SlotGcProgress {
-            verified_time: self.verified_time,
+            verified_time: if has_removed_hidden_rows { self.verified_time } else { Hlc::ZERO },
             hidden: self.watermark.hidden,
             settled: self.settled,
         }
@@ -115,6 +118,8 @@ struct CheckCycle {
     unresponsive_replicas: BTreeSet<NodeId>,
     /// The lowest `hidden` watermark of the slots checked so far.
     oldest_watermark: Option<Hlc>,
+    /// Whether a replica has made progress since the cycle began, so that the next cycle must follow at once.
+    is_outdated: bool,
 }
 
 /// The tombstone GC state machine of one node. See the [module documentation](self).
@@ -232,9 +237,15 @@ impl TombstoneGc {
         let message = GcMessage::decode(bytes)?;
         let is_from_peer = self.ring.contains(from) && from != self.node;
         if is_from_peer && self.peer_reports.receive(now, from, message) {
-            self.next_check_at = self.next_check_at.min(now);
+            self.request_check(now);
         }
         Ok(())
+    }
+
+    /// Checks all slots as soon as possible, including those that the current cycle has already checked.
+    fn request_check(&mut self, now: MonoMicros) {
+        self.check_cycle.is_outdated = self.check_cycle.next_slot > 0;
+        self.next_check_at = self.next_check_at.min(now);
     }
 
     /// Performs the work that is due at `now`. `verified_times` holds this node's verified times, and

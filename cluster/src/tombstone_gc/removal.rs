@@ -94,6 +94,11 @@ impl TombstoneGc {
             }
         }
         self.removal_state = RemovalState::Idle { next_step_at: now + pause };
+        if self.pending_passes.is_empty() {
+            // The next watermark may have been waiting for this replica.
+            self.next_report_at = self.next_report_at.min(now);
+            self.request_check(now);
+        }
     }
 
     /// Records the result for one slot. Returns whether the slot needs another pass because busy keys were

@@ -36,6 +36,8 @@ struct World {
     replicas: BTreeMap<NodeId, Replica>,
     retention_floors: BTreeMap<NodeId, Hlc>,
     down_nodes: BTreeSet<NodeId>,
+    /// A node whose attempts to remove rows fail.
+    node_with_failing_removal: Option<NodeId>,
 }
 
 impl World {
@@ -61,6 +63,7 @@ impl World {
             replicas,
             retention_floors: BTreeMap::new(),
             down_nodes: BTreeSet::new(),
+            node_with_failing_removal: None,
         }
     }
 
@@ -131,8 +134,9 @@ impl World {
             }
             GcEffect::Purge { slots, keys_max } => {
                 let Replica { store, core, .. } = self.replicas.get_mut(&node).unwrap();
-                let steps = store.purge_slots(&slots, keys_max).unwrap();
-                core.on_purged(mono, Duration::ZERO, Some(steps));
+                let succeeds = self.node_with_failing_removal != Some(node);
+                let steps = succeeds.then(|| store.purge_slots(&slots, keys_max).unwrap());
+                core.on_purged(mono, Duration::ZERO, steps);
             }
         }
     }
@@ -440,24 +444,46 @@ fn a_removal_step_covers_many_slots_and_resumes_where_the_previous_step_stopped(
 #[test]
 fn the_hidden_watermark_does_not_advance_until_the_rows_of_already_hidden_keys_are_removed() {
     let mut world = World::new(3, 3);
-    world.put(&[1, 2, 3], b"k", 0, None);
+    world.node_with_failing_removal = Some(NodeId(2));
     world.run(2 * GRACE_MS, &[]);
-    let slot = KeyRef::new(0, b"k").slot();
-    let slot_state = |world: &World| world.replicas[&NodeId(2)].core.slot_states[usize::from(slot)];
-    while slot_state(&world).removed_up_to < slot_state(&world).watermark.confirmed
-        || slot_state(&world).removed_up_to == Hlc::ZERO
-    {
-        world.run(1_000, &[]);
-    }
-    // Simulate a key that every removal pass has skipped because the key was busy: it was being written, or
-    // the node held a hint for it.
-    world.replicas.get_mut(&NodeId(2)).unwrap().core.slot_states[usize::from(slot)].removed_up_to = Hlc::ZERO;
+    let blocked = world.watermark(2, b"k");
+    assert!(blocked.confirmed == blocked.hidden && blocked.hidden > Hlc::ZERO, "{blocked:?}");
+    // A peer can be ahead, for example because this replica repeats its removal after a restart.
+    let slot = usize::from(KeyRef::new(0, b"k").slot());
+    world.replicas.get_mut(&NodeId(1)).unwrap().core.slot_states[slot].watermark.hidden = clock(GRACE_MS);
+    world.run(GRACE_MS, &[]);
+    assert_eq!(world.watermark(2, b"k").hidden, blocked.hidden);
+    world.node_with_failing_removal = None;
+    world.run(GRACE_MS, &[]);
+    assert!(world.watermark(2, b"k").hidden >= clock(GRACE_MS));
+}
+
+#[test]
+fn no_replica_hides_more_keys_while_another_has_rows_to_remove() {
+    let mut world = World::new(3, 3);
+    world.node_with_failing_removal = Some(NodeId(3));
     world.run(3 * GRACE_MS, &[]);
-    let (blocked, unblocked) = (world.watermark(2, b"k"), world.watermark(1, b"k"));
-    assert!(
-        blocked.hidden == blocked.confirmed && blocked.hidden < unblocked.hidden,
-        "{blocked:?} {unblocked:?}"
-    );
+    let hidden = world.watermark(3, b"k").hidden;
+    assert_eq!([1, 2].map(|node| world.watermark(node, b"k").hidden), [hidden; 2]);
+    world.node_with_failing_removal = None;
+    world.run(GRACE_MS, &[]);
+    assert!((1..=3).all(|node| world.watermark(node, b"k").hidden > hidden));
+}
+
+#[test]
+fn a_watermark_that_is_reported_during_a_cycle_of_checks_is_adopted_within_a_second() {
+    let mut world = World::new(2, 2);
+    // This step checks the first slots.
+    world.step(NodeId(1));
+    let progress = SlotGcProgress { hidden: Hlc::from_millis(1), ..SlotGcProgress::default() };
+    for message in GcMessage::split(1, &[RangeGcProgress { first_slot: 0, last_slot: 0, progress }]) {
+        world.perform(NodeId(2), GcEffect::Send { to: NodeId(1), bytes: message.encode() });
+    }
+    for _ in 0..100 {
+        world.now_ms += 10;
+        world.step(NodeId(1));
+    }
+    assert_eq!(world.replicas[&NodeId(1)].store.gc_watermark(0).hidden, progress.hidden);
 }
 
 #[test]

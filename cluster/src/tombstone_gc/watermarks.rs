@@ -96,7 +96,8 @@ impl TombstoneGc {
             }
         }
         self.check_cycle.next_slot = if end_slot < SLOTS { end_slot } else { 0 };
-        self.next_check_at = now.mono + if end_slot < SLOTS { BATCH_DELAY } else { self.check_interval() };
+        let has_unchecked_slots = end_slot < SLOTS || self.check_cycle.is_outdated;
+        self.next_check_at = now.mono + if has_unchecked_slots { BATCH_DELAY } else { self.check_interval() };
         if end_slot >= SLOTS {
             let CheckCycle { unresponsive_replicas, oldest_watermark, .. } =
                 std::mem::take(&mut self.check_cycle);
