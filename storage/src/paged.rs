@@ -34,7 +34,7 @@ use self::collection::Shared;
 pub(crate) use self::collection::{Disk, PagedCollection, Snapshot};
 use self::garbage::{CheckpointChange, Collector, Garbage};
 pub(crate) use self::inbox::Commit;
-use self::layout::{DIRECTORY_TAG, GARBAGE_TAG, Sequence, corrupt, directory_key, log_key, number_at};
+use self::layout::{DIRECTORY_TAG, GARBAGE_TAG, corrupt, directory_key, log_key, number_at};
 use self::pages::PageStore;
 use crate::batch::Batch;
 use crate::elements::ElementId;
@@ -63,8 +63,6 @@ pub(crate) struct PagedCollections {
     by_key: RwLock<HashTable<Arc<PagedCollection>>>,
     /// The length of `by_key`, so that a store without paged collections never takes its lock.
     count: AtomicUsize,
-    run: u32,
-    is_run_stored: AtomicBool,
     /// The upper half of an ID is the run, so no ID is ever reused.
     next_id: AtomicU64,
     /// The collections that have a working copy or need a checkpoint.
@@ -93,11 +91,11 @@ impl PagedCollections {
                 spill_space,
                 resident_bytes: AtomicUsize::default(),
                 resident_bytes_max,
+                run,
+                is_run_stored: AtomicBool::default(),
             }),
             by_key: RwLock::default(),
             count: AtomicUsize::default(),
-            run,
-            is_run_stored: AtomicBool::default(),
             next_id: AtomicU64::new(u64::from(run) << 32),
             queue: Mutex::default(),
             garbage: Mutex::default(),
@@ -131,7 +129,7 @@ impl PagedCollections {
     }
 
     fn new_collection(&self, id: u64, key: KeyRef<'_>) -> Arc<PagedCollection> {
-        Arc::new(PagedCollection::new(id, key, &self.shared, Sequence::from(self.run) << 64))
+        Arc::new(PagedCollection::new(id, key, &self.shared))
     }
 
     fn insert(&self, collection: Arc<PagedCollection>) -> Arc<PagedCollection> {
@@ -189,8 +187,8 @@ impl PagedCollections {
     }
 
     fn put_run(&self, batch: &mut Batch) {
-        if !self.is_run_stored.load(Ordering::Acquire) {
-            batch.put_meta(META_RUN, &self.run.to_be_bytes());
+        if !self.shared.is_run_stored.load(Ordering::Acquire) {
+            batch.put_meta(META_RUN, &self.shared.run.to_be_bytes());
         }
     }
 
@@ -240,7 +238,7 @@ impl PagedCollections {
         commit: Commit,
         effective_expiry: &dyn Fn(Record) -> EffectiveExpiry,
     ) -> ExpiryTransition {
-        self.is_run_stored.store(true, Ordering::Release);
+        self.shared.is_run_stored.store(true, Ordering::Release);
         let transition = collection.finish_commit(commit, effective_expiry);
         self.enqueue(collection);
         transition

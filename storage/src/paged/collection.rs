@@ -41,9 +41,18 @@ pub(super) struct Shared {
     /// The memory that all working copies take, and its limit.
     pub(super) resident_bytes: AtomicUsize,
     pub(super) resident_bytes_max: usize,
+    /// The number of this process among those that have written to paged collections. Until that number is stored,
+    /// the next process will reuse it.
+    pub(super) run: u32,
+    pub(super) is_run_stored: AtomicBool,
 }
 
 impl Shared {
+    /// The sequence number of this process's first commit to a collection.
+    fn first_sequence(&self) -> Sequence {
+        Sequence::from(self.run) << 64
+    }
+
     pub(super) fn resident_bytes(&self) -> usize {
         self.resident_bytes.load(Ordering::Relaxed)
     }
@@ -130,12 +139,7 @@ impl Drop for Loaded {
 }
 
 impl PagedCollection {
-    pub(super) fn new(
-        id: u64,
-        key: KeyRef<'_>,
-        shared: &Arc<Shared>,
-        first_sequence: Sequence,
-    ) -> PagedCollection {
+    pub(super) fn new(id: u64, key: KeyRef<'_>, shared: &Arc<Shared>) -> PagedCollection {
         PagedCollection {
             id,
             db: key.db,
@@ -148,7 +152,7 @@ impl PagedCollection {
                 first_log_entry: 0,
             }),
             loaded: Mutex::new(None),
-            inbox: Mutex::new(Inbox::new(first_sequence)),
+            inbox: Mutex::new(Inbox::new(shared.first_sequence())),
             commit_ended: Condvar::new(),
             snapshot_count: AtomicU64::default(),
             demand: Demand::default(),
@@ -472,7 +476,11 @@ impl PagedCollection {
         let mut loaded = self.loaded.lock();
         let copy = &mut loaded.as_mut()?.copy;
         let mut inbox = self.inbox.lock();
-        let log_start = copy.first_unapplied().into_iter().fold(inbox.first_undelivered(), Sequence::min);
+        let mut log_start = copy.first_unapplied().into_iter().fold(inbox.first_undelivered(), Sequence::min);
+        if !self.shared.is_run_stored.load(Ordering::Acquire) {
+            // Failed commits have used sequence numbers that the next process will assign again.
+            log_start = log_start.min(self.shared.first_sequence());
+        }
         let is_complete = !copy.is_building();
         copy.is_checkpoint_pending |= std::mem::take(&mut copy.is_modified)
             || inbox.logged_rows > 0

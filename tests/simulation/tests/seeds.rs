@@ -223,6 +223,7 @@ fn ordinary_seeds_that_once_failed_pass() {
     let seeds = [
         8_022,  // A resent write found the disk full, and was reported as having had no effect.
         19_177, // A node dropped its vote, and then accepted a delayed proposal for the same record.
+        19_872, // A checkpoint after a failed commit made the pages skip a commit of the next process.
     ];
     for seed in seeds {
         expect_pass(run_seeds(seed..seed + 1, options, 1), options);
