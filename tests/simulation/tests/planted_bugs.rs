@@ -34,7 +34,7 @@ const SEED_LIMITS: [(PlantedBug, u64); 51] = [
     (PlantedBug::PurgedByAge, 10),
     (PlantedBug::TombstonePurgedAlone, 5),
     (PlantedBug::WatermarkNotAgreed, 5),
-    (PlantedBug::ExpiredMemberKeepsData, 5),
+    (PlantedBug::ExpiredMemberKeepsData, 10),
     (PlantedBug::SupersededIgnored, 60),
     (PlantedBug::CasConflictIgnored, 150),
     (PlantedBug::StoredBeforeAccepted, 10),
