@@ -81,8 +81,9 @@ impl Coordinator {
         !self.env.config.transactions.has_intent_before(epoch)
     }
 
-    /// Forgets the epoch that was announced on `link`, an inbound link that the peer has closed.
+    /// Reports that the inbound `link` has closed. Forgets its announced epoch and its uncommitted shipped writes.
     pub fn link_closed(&mut self, link: LinkId) {
+        self.gateway.on_link_closed(link);
         self.routing.announced_epochs.retain(|&(known_link, _)| known_link != link);
     }
 

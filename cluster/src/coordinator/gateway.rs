@@ -3,6 +3,9 @@
 //! The gateway orders the writes by version, and commits the oldest ones as one local transaction, which validates
 //! no digests. The locks of that transaction make a shipped transaction atomic, and keep the replicas of a hot key
 //! equal for the next compare-and-set. A write waits until the replicas have its [`Dependencies`].
+//!
+//! The wait is limited, because a dependency may be in a gap. It does not count while the senders are unreachable: an
+//! outage usually leaves some writes here and their dependencies in another node's queue.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,6 +20,7 @@ use super::shell::{LinkId, OpId, Shell, Tag};
 use super::transaction::CommitRequest;
 use crate::level::Consistency;
 use crate::message::{Message, Reason, RequestId};
+use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::shipping::{Fragment, Reassembly};
 use crate::time::{MonoMicros, Now};
@@ -41,8 +45,12 @@ const COMMIT_BYTES_MAX: usize = 1 << 20;
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this long without progress, the gateway gives up, so that an unavailable key does not block all others.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The timeouts of a batch are extended by its age on arrival, up to this limit. Because of TCP's exponential backoff,
+/// a sender may resume later than another one by as long as an outage has lasted, or about six seconds at most.
+const OUTAGE_ALLOWANCE_MAX: Duration = Duration::from_secs(3);
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(1);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The newest version of a write, and its position in the order of arrival.
 type WriteId = (Version, u64);
@@ -73,10 +81,12 @@ pub(super) struct Gateway {
 
 #[derive(Debug)]
 struct ReceivedBatch {
+    sender: NodeId,
     link: LinkId,
     request: RequestId,
     waiting_count: usize,
     has_gap: bool,
+    timeouts_start_at: MonoMicros,
 }
 
 /// A batch of which only some fragments have arrived.
@@ -85,6 +95,10 @@ struct Transfer {
     attempt: u64,
     reassembly: Reassembly,
     received_at: MonoMicros,
+}
+
+fn newest_version(parts: &[TransactionPart]) -> Version {
+    parts.iter().map(|part| part.rows.newest_version()).fold(Version::ZERO, Version::max)
 }
 
 fn counted_bytes(parts: &[TransactionPart]) -> usize {
@@ -110,9 +124,24 @@ impl Gateway {
         self.next_commit_at().into_iter().chain(is_busy.then_some(self.keepalive_at)).min()
     }
 
+    /// Discards the uncommitted writes that arrived on `link`. Their sender ships them again, or has left a gap.
+    pub(super) fn on_link_closed(&mut self, link: LinkId) {
+        self.transfers.remove(&link);
+        self.batches.retain(|_, batch| batch.link != link);
+        for (_, (parts, _)) in self.waiting.extract_if(.., |_, (_, index)| !self.batches.contains(*index)) {
+            self.waiting_bytes -= counted_bytes(&parts);
+        }
+    }
+
     fn next_commit_at(&self) -> Option<MonoMicros> {
         (self.outcome.is_some() || self.committing.is_empty() && !self.waiting.is_empty())
             .then_some(self.retry_at)
+    }
+
+    /// The time without progress that counts toward the timeouts.
+    fn stall(&self, now: MonoMicros) -> Duration {
+        let oldest = self.waiting.values().next().and_then(|(_, index)| self.batches.get(*index));
+        oldest.map_or(Duration::ZERO, |batch| now.since(batch.timeouts_start_at.max(self.progressed_at)))
     }
 
     /// Chooses the writes of the next commit, and merges their rows by key.
@@ -206,6 +235,7 @@ impl Coordinator {
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
+        sender: NodeId,
         (link, request): (LinkId, RequestId),
         bytes: &[u8],
     ) {
@@ -224,18 +254,20 @@ impl Coordinator {
             (gateway.progressed_at, gateway.keepalive_at) =
                 (now.mono, now.mono + self.env.config.request_timeout / 4);
         }
+        let written_ms = writes.first().map_or(now.wall.0, |parts| newest_version(parts).hlc.millis());
+        let age = Duration::from_millis(now.wall.0.saturating_sub(written_ms));
         let index = gateway.batches.insert(ReceivedBatch {
+            sender,
             link,
             request,
             waiting_count: writes.len(),
             has_gap: false,
+            timeouts_start_at: now.mono + age.min(OUTAGE_ALLOWANCE_MAX),
         });
         for parts in writes {
-            let version =
-                parts.iter().map(|part| part.rows.newest_version()).fold(Version::ZERO, Version::max);
             gateway.arrival_count += 1;
             gateway.waiting_bytes += counted_bytes(&parts);
-            gateway.waiting.insert((version, gateway.arrival_count), (parts, index));
+            gateway.waiting.insert((newest_version(&parts), gateway.arrival_count), (parts, index));
         }
         self.advance_gateway(shell, now);
     }
@@ -267,10 +299,17 @@ impl Coordinator {
                 gateway.progressed_at + now.mono.since(started_at).saturating_sub(COUNTED_ATTEMPT_TIME_MAX),
             );
         }
-        let (writes, stall) =
-            (std::mem::take(&mut gateway.committing), now.mono.since(gateway.progressed_at));
+        let (writes, stall) = (std::mem::take(&mut gateway.committing), gateway.stall(now.mono));
+        let retry_at =
+            now.mono + (now.mono.since(gateway.progressed_at) / 8).clamp(RETRY_DELAY, RETRY_DELAY_MAX);
         match *outcome {
             Outcome::Committed => return gateway.finish(shell, now.mono, &writes, true),
+            _ if !gateway.batches.iter().any(|(_, batch)| self.env.is_alive(batch.sender)) => {
+                for (_, batch) in &mut gateway.batches {
+                    batch.timeouts_start_at = now.mono + OUTAGE_ALLOWANCE_MAX;
+                }
+                gateway.retry_at = retry_at;
+            }
             _ if stall >= COMMIT_TIMEOUT => {
                 gateway.finish(shell, now.mono, &Vec::from_iter(gateway.waiting.keys().copied()), false);
             }
@@ -284,10 +323,10 @@ impl Coordinator {
                 if stall >= DEPENDENCY_TIMEOUT {
                     gateway.ignores_dependencies_until = now.mono + DEPENDENCY_TIMEOUT;
                 } else if gateway.writes_max.is_none() {
-                    gateway.retry_at = now.mono + RETRY_DELAY.max(stall / 8);
+                    gateway.retry_at = retry_at;
                 }
             }
-            _ => gateway.retry_at = now.mono + RETRY_DELAY.max(stall / 8),
+            _ => gateway.retry_at = retry_at,
         }
         if let Outcome::Aborted { retry_id, .. } = *outcome {
             self.execute_action(shell, now, OpId::of_request(retry_id).0, Action::Remove);

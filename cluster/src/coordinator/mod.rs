@@ -196,7 +196,7 @@ impl Coordinator {
             Message::RoutingEpoch { epoch } => return self.record_peer_epoch(link, epoch),
             // The gateway routes by its own ring, so the epoch of the sender does not matter.
             Message::Ship { request, bytes } => {
-                return self.serve_shipment(shell, now, (link, request), bytes);
+                return self.serve_shipment(shell, now, from, (link, request), bytes);
             }
             peer_request if self.is_fenced(link) => return self.reject_fenced(shell, link, &peer_request),
             peer_request => return self.serve(shell, now, from, link, peer_request),

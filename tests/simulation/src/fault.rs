@@ -87,6 +87,8 @@ pub(crate) enum FaultEvent {
     Inject,
     /// Partitions the cluster into two halves for the given time.
     PartitionInHalf(Micros),
+    /// Drops the messages between the given (sender, receiver) pairs of nodes for the given time.
+    Block(Vec<(usize, usize)>, Micros),
     /// Ends a partition: messages can flow again between the given (sender, receiver) pairs of nodes.
     Unblock(Vec<(usize, usize)>),
     /// A frozen link resumes delivery.
@@ -130,12 +132,8 @@ impl World {
                 let gap = self.env.random.log_uniform(self.plan.fault_interval.clone());
                 self.schedule_fault(gap, FaultEvent::Inject);
             }
-            FaultEvent::PartitionInHalf(duration) => {
-                let half = self.plan.node_count / 2;
-                let pairs =
-                    (0..half).flat_map(|a| (half..self.plan.node_count).flat_map(move |b| [(a, b), (b, a)]));
-                self.block(pairs.collect(), duration);
-            }
+            FaultEvent::PartitionInHalf(duration) => self.partition_in_half(duration),
+            FaultEvent::Block(pairs, duration) => self.block(pairs, duration),
             FaultEvent::Unblock(pairs) => {
                 let crate::environment::Env { queue, random, network, .. } = &mut self.env;
                 pairs.iter().for_each(|&(from, to)| network.unblock(queue, random, from, to));
@@ -259,6 +257,20 @@ impl World {
         pairs.iter().filter(|(from, to)| from != to).for_each(|&(from, to)| self.env.network.block(from, to));
         let pairs = pairs.into_iter().filter(|(from, to)| from != to).collect();
         self.schedule_fault(duration, FaultEvent::Unblock(pairs));
+    }
+
+    fn partition_in_half(&mut self, duration: Micros) {
+        let (count, half) = (self.plan.node_count, self.plan.node_count / 2);
+        let pairs = (0..half).flat_map(|a| (half..count).flat_map(move |b| [(a, b), (b, a)]));
+        if self.plan.datacenters.is_none() {
+            return self.block(pairs.collect(), duration);
+        }
+        // Connections across a WAN do not fail or recover at the same instant. One node is cut off for longer,
+        // so that writes arrive without the earlier ones on which they depend.
+        let node = self.env.random.index(count);
+        let (early, late) = pairs.partition(|&(from, to)| from == node || to == node);
+        self.block(early, duration);
+        self.schedule_fault(2 * SECOND, FaultEvent::Block(late, duration - 5 * SECOND / 2));
     }
 
     fn break_links(&mut self) {

@@ -206,6 +206,16 @@ fn datacenters_converge_and_global_quorums_are_serializable_under_any_fault() {
     assert!(report.transaction_outcomes[0] > 5_000, "{report}");
 }
 
+/// In these seeds, a gateway holds a write whose dependency is still queued when the link fails, and the outage
+/// lasts longer than the gateway's timeouts.
+#[test]
+fn an_outage_does_not_make_a_gateway_commit_writes_without_their_dependencies() {
+    let options = SimulationOptions { has_datacenters: true, ..SimulationOptions::default() };
+    for seed in [40, 136, 184, 256, 296] {
+        expect_pass(run_seeds(seed..seed + 1, options, 1), options);
+    }
+}
+
 /// In seed 4, the shipping queues overflow.
 #[test]
 #[ignore = "long: make nightly"]
