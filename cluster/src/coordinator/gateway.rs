@@ -76,7 +76,6 @@ pub(super) struct Gateway {
     /// If a commit lacks a dependency, the next one is limited to the older half of its writes.
     writes_max: Option<usize>,
     progressed_at: MonoMicros,
-    ignores_dependencies_until: MonoMicros,
 }
 
 #[derive(Debug)]
@@ -145,7 +144,7 @@ impl Gateway {
     }
 
     /// Chooses the writes of the next commit, and merges their rows by key.
-    fn next_commit(&mut self, now: MonoMicros) -> Vec<TransactionPart> {
+    fn next_commit(&mut self, now: MonoMicros, ignores_dependencies: bool) -> Vec<TransactionPart> {
         let (mut merged, mut bytes) = (BTreeMap::<_, TransactionPart>::new(), 0);
         for (id, (parts, _)) in self.waiting.iter().take(self.writes_max.unwrap_or(COMMIT_WRITES_MAX)) {
             // A bulk write is committed alone, because its chunks cannot be merged with other rows.
@@ -171,7 +170,7 @@ impl Gateway {
                 break;
             }
         }
-        if now < self.ignores_dependencies_until {
+        if ignores_dependencies {
             merged.values_mut().for_each(|part| part.dependencies = Dependencies::NONE);
         }
         merged.into_values().collect()
@@ -285,7 +284,9 @@ impl Coordinator {
             }
         }
         if gateway.next_commit_at().is_some_and(|at| at <= now.mono) {
-            let (parts, retry_id) = (self.gateway.next_commit(now.mono), self.gateway.retry_id.take());
+            let ignores_dependencies = self.env.config.shipping_queue.ignores_dependencies(now.mono);
+            let (parts, retry_id) =
+                (gateway.next_commit(now.mono, ignores_dependencies), gateway.retry_id.take());
             let request = CommitRequest::new(parts, (Consistency::LocalQuorum, Consistency::LocalQuorum));
             self.commit(shell, now, Tag(0), CommitRequest { has_fresh_reads: true, retry_id, ..request });
         }
@@ -321,7 +322,7 @@ impl Coordinator {
                 }
                 gateway.writes_max = Some(writes.len() / 2).filter(|half| *half > 0);
                 if stall >= DEPENDENCY_TIMEOUT {
-                    gateway.ignores_dependencies_until = now.mono + DEPENDENCY_TIMEOUT;
+                    self.env.config.shipping_queue.ignore_dependencies_until(now.mono + DEPENDENCY_TIMEOUT);
                 } else if gateway.writes_max.is_none() {
                     gateway.retry_at = retry_at;
                 }

@@ -45,6 +45,7 @@ struct State {
     last_attempt: u64,
     /// Until this time, a write that is not queued yet counts as a backlog.
     expects_write_until: MonoMicros,
+    ignores_dependencies_until: MonoMicros,
 }
 
 #[derive(Debug, Default)]
@@ -327,6 +328,16 @@ impl ShippingQueue {
 
     pub(crate) fn last_gap(&self) -> Hlc {
         self.state.lock().last_gap
+    }
+
+    /// Records that this node, as a gateway, has found a gap in the writes that it receives. All workers then ignore
+    /// dependencies until `end`. Otherwise they would wait for the same gap one after the other.
+    pub(crate) fn ignore_dependencies_until(&self, end: MonoMicros) {
+        self.state.lock().ignores_dependencies_until = end;
+    }
+
+    pub(crate) fn ignores_dependencies(&self, now: MonoMicros) -> bool {
+        now < self.state.lock().ignores_dependencies_until
     }
 
     /// The state of the queue for `datacenter`.

@@ -216,6 +216,13 @@ fn an_outage_does_not_make_a_gateway_commit_writes_without_their_dependencies() 
     }
 }
 
+/// In this seed, the queues overflow, and two workers of a gateway hold writes that depend on the gap.
+#[test]
+fn the_workers_of_a_gateway_wait_for_a_gap_only_once() {
+    let options = SimulationOptions { has_datacenters: true, ..SimulationOptions::default() };
+    expect_pass(run_seeds(380..381, options, 1), options);
+}
+
 /// In seed 4, the shipping queues overflow.
 #[test]
 #[ignore = "long: make nightly"]
