@@ -105,6 +105,7 @@ check: deps lint unit ## run the checks that every commit must pass: formatting,
 # Lints the pure crates and the simulation on their own, which also checks that they build without RocksDB.
 lint-pure:
 	cargo fmt --all --check
+	tests/mutants.py --check
 	cargo clippy $(PURE) -p gyre-simulation --all-targets -- -D warnings
 
 lint: lint-pure
