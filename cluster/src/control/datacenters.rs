@@ -37,7 +37,7 @@ pub(super) struct Datacenters {
     /// The latest gap of any node, or the latest event that may have caused one.
     last_gap: Hlc,
     /// Since when each datacenter has had an open gap.
-    behind_since: BTreeMap<String, Hlc>,
+    behind_since: BTreeMap<String, MonoMicros>,
     /// When this node last saw a peer go down or return.
     disturbed_at: MonoMicros,
     is_repair_postponed: bool,
@@ -122,13 +122,17 @@ impl Control {
             Vec::from_iter(other.ring.members().iter().copied().filter(|node| self.is_available(*node)));
         let verified_times = reachable.iter().filter_map(|peer| self.repair.verify_since(*peer, due, clock));
         let verified_time = verified_times.min().or(reachable.is_empty().then_some(Hlc::ZERO));
-        let behind_since = self.datacenters.behind_since.remove(&other.name).unwrap_or(clock);
-        let behind_since = verified_time.map(|time| time.max(behind_since));
+        // The age of a gap is measured in monotonic time, because `clock` stands still until it is trusted.
+        let now = context.now.mono;
+        let noticed_at = self.datacenters.behind_since.remove(&other.name).unwrap_or(now);
+        let behind_since = verified_time.map(|time| {
+            let verified_age_ms = clock.millis().saturating_sub(time.millis());
+            noticed_at.max(MonoMicros(now.0.saturating_sub(verified_age_ms * 1_000)))
+        });
         self.datacenters.behind_since.extend(behind_since.map(|since| (other.name.clone(), since)));
-        let gap_age = Duration::from_millis(
-            behind_since.map_or(0, |since| clock.millis().saturating_sub(since.millis()).max(1)),
-        );
-        let queue = self.options.shipping_queue.status(&other.name, context.now.mono);
+        let gap_age =
+            behind_since.map_or(Duration::ZERO, |since| now.since(since).max(Duration::from_millis(1)));
+        let queue = self.options.shipping_queue.status(&other.name, now);
         DatacenterStatus { name: other.name.clone(), lag: queue.lag.max(gap_age), queue }
     }
 

@@ -183,6 +183,24 @@ fn an_idle_control_plane_wakes_up_infrequently() {
 }
 
 #[test]
+fn the_lag_of_a_datacenter_that_was_never_reached_counts_from_the_start_of_the_node() {
+    let (settings, clock) = (ControlSettings::default(), Arc::new(HybridClock::default()));
+    let members = topology().members.into_values();
+    let members = members.map(|member| Member { datacenter: format!("dc{}", member.id.0), ..member });
+    let topology = Box::new(Topology::bootstrap(1, "test", 1, members));
+    let (ring, effects) = (topology.plan.rings().joint, &mut Vec::new());
+    let options = ControlOptions { datacenter: "dc1".into(), ..options(1) };
+    clock.set_trusted(false);
+    let store = Arc::new(Store::in_memory());
+    let mut control = Control::new(options, store, Arc::clone(&clock), &context(0, settings), effects);
+    control.step(&context(0, settings), ControlInput::Topology { topology, ring }, effects);
+    control.step(&context(0, settings), ControlInput::Tick, effects);
+    clock.set_trusted(true);
+    control.step(&context(7_000, settings), ControlInput::Tick, effects);
+    assert_eq!(control.datacenters.statuses[0].lag, Duration::from_secs(7));
+}
+
+#[test]
 fn peers_see_each_other_as_up_and_replicas_converge() {
     let mut world = World::new();
     (0..50).for_each(|key| world.write_key(key % 2, &format!("key-{key}")));
