@@ -150,6 +150,11 @@ impl Destination {
         self.file_count -= batch.sections.len();
     }
 
+    /// Makes the batch at `index`, and all later ones, wait to be sent. Replies to their earlier attempts are ignored.
+    fn resend_from(&mut self, index: usize) {
+        self.batches.range_mut(index..).for_each(|batch| batch.state = BatchState::Waiting);
+    }
+
     fn append(&mut self, write: &EncodedWrite, now: MonoMicros) {
         self.memory_bytes += write.bytes.len();
         self.spilled_bytes += spilled_bytes(&write.sections);
@@ -234,8 +239,11 @@ impl ShippingQueue {
         self.status(datacenter, now).lag > BACKLOG_AGE || now < self.state.lock().expects_write_until
     }
 
-    /// The next fragment to send to `gateway`, with the ticket for [`ShippingQueue::finish`]. There is none while
-    /// another gateway has earlier batches, which this one could overtake.
+    /// The next fragment to send to `gateway`, with the ticket for [`ShippingQueue::finish`].
+    ///
+    /// Batches that another gateway has not acknowledged are sent again. That keeps them in order, and lets `gateway`
+    /// commit them together with the writes of other nodes on which they depend. A transfer from a spill file is too
+    /// costly to repeat, so there is no fragment until it has ended.
     pub(crate) fn next_fragment(
         &self,
         datacenter: &str,
@@ -246,10 +254,14 @@ impl ShippingQueue {
         let State { destinations, last_attempt, .. } = &mut *state;
         let destination =
             destinations.get_mut(datacenter).filter(|destination| destination.retry_at <= now)?;
-        if destination.batches.front()?.fragments().is_some() && destination.gateway != Some(gateway) {
-            return None;
+        if destination.gateway != Some(gateway) {
+            let is_large_transfer = |batch: &Batch| batch.fragments().is_some() && !batch.sections.is_empty();
+            if destination.batches.iter().any(is_large_transfer) {
+                return None;
+            }
+            destination.resend_from(0);
+            destination.gateway = Some(gateway);
         }
-        destination.gateway = Some(gateway);
         // The gateway holds all fragments of a batch until it has committed them.
         let sent =
             destination.batches.iter().take_while(|batch| batch.fragments().is_some_and(Fragmenter::is_done));
@@ -293,7 +305,7 @@ impl ShippingQueue {
                 continue;
             };
             if delivery == Delivery::Failed {
-                destination.batches.range_mut(index..).for_each(|batch| batch.state = BatchState::Waiting);
+                destination.resend_from(index);
                 destination.retry_at = now + RETRY_DELAY;
             } else if ticket.is_last || delivery == Delivery::Abandoned {
                 destination.remove(index);

@@ -48,10 +48,6 @@ fn a_failed_batch_and_all_later_ones_are_resent_in_order() {
     let queue = ShippingQueue::new(3_500, true);
     let tickets = [1, 2, 3].map(|number| {
         assert!(push(&queue, number, 1_000));
-        assert!(
-            number == 1 || queue.next_fragment("west", NodeId(2), START).is_none(),
-            "no batch overtakes another"
-        );
         let (ticket, bytes) = queue.next_fragment("west", NodeId(1), START).unwrap();
         assert!(bytes.len() < 200, "the batch is compressed");
         ticket
@@ -64,6 +60,31 @@ fn a_failed_batch_and_all_later_ones_are_resent_in_order() {
     }
     assert!(queue.next_fragment("west", NodeId(1), START).is_none());
     assert_eq!(drain(&queue), [2, 3]);
+}
+
+#[test]
+fn a_new_gateway_receives_all_unacknowledged_batches_in_order() {
+    let queue = ShippingQueue::default();
+    let tickets = [1, 2, 3].map(|number| {
+        assert!(push(&queue, number, 10));
+        queue.next_fragment("west", NodeId(2), START).unwrap().0
+    });
+    queue.finish(tickets[0], Delivery::Acknowledged, START);
+    assert!(push(&queue, 4, 10));
+    assert_eq!(drain(&queue), [2, 3, 4]);
+}
+
+#[test]
+fn a_large_transfer_is_neither_repeated_nor_overtaken_when_the_gateway_changes() {
+    let queue = ShippingQueue::default();
+    assert!(push(&queue, 1, 1 << 20));
+    let sent = Vec::from_iter(std::iter::from_fn(|| queue.next_fragment("west", NodeId(2), START)));
+    assert!(push(&queue, 2, 10));
+    for (ticket, _) in sent {
+        assert!(queue.next_fragment("west", NodeId(1), START).is_none());
+        queue.finish(ticket, Delivery::Acknowledged, START);
+    }
+    assert_eq!(drain(&queue), [2]);
 }
 
 #[test]
