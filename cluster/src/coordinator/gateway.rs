@@ -48,8 +48,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeouts of a batch are extended by its age on arrival, up to this limit. Because of TCP's exponential backoff,
 /// a sender may resume later than another one by as long as an outage has lasted, or about six seconds at most.
 const OUTAGE_ALLOWANCE_MAX: Duration = Duration::from_secs(3);
-const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(1);
-const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The delay between attempts grows with the time since the last progress, within these limits.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The newest version of a write, and its position in the order of arrival.
@@ -73,7 +73,8 @@ pub(super) struct Gateway {
     outcome: Option<Outcome>,
     retry_id: Option<RequestId>,
     retry_at: MonoMicros,
-    /// If a commit lacks a dependency, the next one is limited to the older half of its writes.
+    /// If a commit lacks a dependency, the next one is limited to the older half of its writes. Each success doubles
+    /// the limit, so that a backlog whose writes keep depending on another gateway is not bisected for each of them.
     writes_max: Option<usize>,
     progressed_at: MonoMicros,
 }
@@ -212,7 +213,8 @@ impl Gateway {
 
     /// Removes `writes`, and replies to the batches that are now complete.
     fn finish(&mut self, shell: &mut dyn Shell, now: MonoMicros, writes: &[WriteId], is_committed: bool) {
-        (self.progressed_at, self.writes_max) = (now, None);
+        self.progressed_at = now;
+        self.writes_max = self.writes_max.map(|count| 2 * count).filter(|count| *count < COMMIT_WRITES_MAX);
         for (parts, index) in writes.iter().filter_map(|id| self.waiting.remove(id)) {
             self.waiting_bytes -= counted_bytes(&parts);
             let batch = self.batches.get_mut(index).expect("a batch outlives its writes");
@@ -302,7 +304,7 @@ impl Coordinator {
         }
         let (writes, stall) = (std::mem::take(&mut gateway.committing), gateway.stall(now.mono));
         let retry_at =
-            now.mono + (now.mono.since(gateway.progressed_at) / 8).clamp(RETRY_DELAY, RETRY_DELAY_MAX);
+            now.mono + (now.mono.since(gateway.progressed_at) / 8).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         match *outcome {
             Outcome::Committed => return gateway.finish(shell, now.mono, &writes, true),
             _ if !gateway.batches.iter().any(|(_, batch)| self.env.is_alive(batch.sender)) => {
@@ -317,13 +319,13 @@ impl Coordinator {
             Outcome::Aborted { retry_id, .. } => {
                 let attempt = self.operations.operation(OpId::of_request(retry_id).0);
                 if !matches!(attempt, Some(AnyOperation::Commit(commit)) if commit.has_failed_validation()) {
-                    (gateway.retry_id, gateway.retry_at) = (Some(retry_id), now.mono + CONFLICT_RETRY_DELAY);
+                    (gateway.retry_id, gateway.retry_at) = (Some(retry_id), now.mono + RETRY_DELAY_MIN);
                     return;
                 }
-                gateway.writes_max = Some(writes.len() / 2).filter(|half| *half > 0);
+                gateway.writes_max = Some((writes.len() / 2).max(1));
                 if stall >= DEPENDENCY_TIMEOUT {
                     self.env.config.shipping_queue.ignore_dependencies_until(now.mono + DEPENDENCY_TIMEOUT);
-                } else if gateway.writes_max.is_none() {
+                } else if writes.len() == 1 {
                     gateway.retry_at = retry_at;
                 }
             }

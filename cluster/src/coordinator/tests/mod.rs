@@ -9,6 +9,7 @@ mod counts;
 mod expiry;
 mod failover;
 mod fence;
+mod gateway;
 mod groups;
 mod hint_holders;
 mod priority;
