@@ -75,7 +75,7 @@ fn a_new_gateway_receives_all_unacknowledged_batches_in_order() {
 }
 
 #[test]
-fn a_large_transfer_is_neither_repeated_nor_overtaken_when_the_gateway_changes() {
+fn a_large_transfer_is_neither_repeated_nor_reordered_when_the_gateway_changes() {
     let queue = ShippingQueue::default();
     assert!(push(&queue, 1, 1 << 20));
     let sent = Vec::from_iter(std::iter::from_fn(|| queue.next_fragment("west", NodeId(2), START)));

@@ -44,7 +44,7 @@ fn a_backlog_that_alternates_with_another_gateway_takes_few_ticks_for_each_write
         harness.advance_ms(1);
         harness.commit_batch();
         tick_count += 1;
-        assert!(tick_count < 5 * WRITE_COUNT, "only {} writes are committed", harness.stored_timestamp());
+        assert!(tick_count < 5 * WRITE_COUNT, "stuck at timestamp {}", harness.stored_timestamp());
     };
     for timestamp in (0..WRITE_COUNT).map(|index| 2 * index) {
         (0..2).for_each(|_| tick(&mut harness));
