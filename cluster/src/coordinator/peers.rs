@@ -13,10 +13,11 @@
 //! Operations already in flight stop waiting for the peer after the full stall timeout, except for reads
 //! that have a quorum without it. The peer is used again as soon as anything arrives from it.
 //!
-//! If this worker was itself paused, for example because its process was suspended, all its links appear to
-//! have stalled. The worker therefore measures stalls from the time at which it resumed. A pause has a second
-//! consequence: another node may have taken over as primary and modified the records that this worker read
-//! before the pause. Operations must check for that ([`CoordinatorState::has_paused_since`]).
+//! If this worker was itself paused, because its process was suspended or it executed a large command, all
+//! its links appear to have stalled. A pause therefore counts toward a stall only up to [`PAUSE_CREDIT`]. It
+//! does not restart the measurement, or a worker with recurring pauses would never detect a frozen peer. A
+//! pause has a second consequence: another node may have taken over as primary and modified the records that
+//! this worker read before the pause. Operations must check for that ([`CoordinatorState::has_paused_since`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -43,6 +44,9 @@ pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A link check that is late by more than this indicates that this worker was paused.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// How much a late link check adds to the duration of a stall, however late it is. During the rest of the time,
+/// replies may have arrived unread, or a ping may have been dropped and not resent.
+pub(super) const PAUSE_CREDIT: Duration = CHECK_INTERVAL.saturating_add(PAUSE_MIN);
 /// A link to another datacenter may be silent for this much longer than a local one.
 const WAN_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
@@ -58,6 +62,16 @@ const LONG_PAUSE_MIN: Duration = Duration::from_millis(1_500);
 const LINKS_PER_INTERVAL: usize = 100;
 /// Like `LINKS_PER_INTERVAL`, for the checks of an idle worker.
 const IDLE_LINKS_PER_INTERVAL: usize = 20;
+
+/// A link that was stalled at the last check.
+#[derive(Debug)]
+struct Stall {
+    peer: NodeId,
+    /// When the stall began. This distinguishes it from earlier stalls of the same link.
+    since: MonoMicros,
+    /// For how long this worker has observed the stall, which excludes most of its own pauses.
+    observed: Duration,
+}
 
 /// A worker's view of its peers. All lists of node IDs are sorted.
 #[derive(Debug, Default)]
@@ -87,9 +101,7 @@ pub(crate) struct Peers {
     checked_at: MonoMicros,
     /// When this worker resumed after its last pause.
     resumed_at: MonoMicros,
-    /// Stalls are measured from this time at the earliest. Until then, the worker was paused or was not
-    /// checking its links, so a peer's silence may only mean that a ping was dropped and never resent.
-    monitored_since: MonoMicros,
+    stalls: Vec<Stall>,
     /// Whether a link has stalled but has not reached the stall timeout yet.
     has_pending_stall: bool,
     /// The time from which this worker's view of which peers are down can be trusted: `LIVENESS_WARMUP_TIME`
@@ -97,6 +109,20 @@ pub(crate) struct Peers {
     pub(crate) liveness_known_at: Option<MonoMicros>,
     /// The value of `are_all_writable` at the last check.
     were_all_writable: bool,
+}
+
+impl Peers {
+    /// Finds the links that are stalled at `now`, and adds up to `elapsed` to the observed duration of each.
+    /// Pings the peers whose links are silent.
+    fn observe_stalls(&mut self, shell: &mut dyn Shell, now: MonoMicros, elapsed: Duration) {
+        let observe = |&peer: &NodeId| {
+            let since = shell.stalled_since(peer, now)?;
+            let previous = self.stalls.iter().find(|stall| (stall.peer, stall.since) == (peer, since));
+            let observed = previous.map_or(Duration::ZERO, |stall| stall.observed) + elapsed;
+            Some(Stall { peer, since, observed: observed.min(now.since(since)) })
+        };
+        self.stalls = self.linked.iter().filter_map(observe).collect();
+    }
 }
 
 impl CoordinatorState {
@@ -301,20 +327,18 @@ impl Coordinator {
         if now.mono > due + PAUSE_MIN {
             env.peers.resumed_at = now.mono;
         }
-        if now.mono > due.min(idle_check_at) + PAUSE_MIN {
-            env.peers.monitored_since = now.mono;
-        }
+        let is_late = now.mono > due.min(idle_check_at) + PAUSE_MIN;
+        let elapsed = if is_late { PAUSE_CREDIT } else { now.mono.since(env.peers.checked_at) };
+        env.peers.observe_stalls(shell, now.mono, elapsed);
         if env.peers.liveness_known_at.is_none() || env.has_had_long_pause(now.mono) {
             env.peers.liveness_known_at = Some(now.mono + LIVENESS_WARMUP_TIME);
         }
         (env.peers.checked_at, env.peers.were_all_writable) = (now.mono, env.peers.are_all_writable);
-        let monitored_since = env.peers.monitored_since;
-        let stall = |&peer: &NodeId| {
-            let since = shell.stalled_since(peer, now.mono)?;
+        let stall = |&Stall { peer, observed, .. }: &Stall| {
             let allowance = if env.is_remote(peer) { WAN_ROUND_TRIP_MAX } else { Duration::ZERO };
-            Some((peer, now.mono.since(since.max(monitored_since)).saturating_sub(allowance)))
+            (peer, observed.saturating_sub(allowance))
         };
-        let stalls: Vec<(NodeId, Duration)> = env.peers.linked.iter().filter_map(stall).collect();
+        let stalls: Vec<(NodeId, Duration)> = env.peers.stalls.iter().map(stall).collect();
         let (timed_out_after, unresponsive_after) =
             (env.config.stall_timeout, env.config.stall_timeout * 3 / 8);
         let stalled_count = stalls.iter().filter(|(_, stall)| *stall >= unresponsive_after / 2).count();

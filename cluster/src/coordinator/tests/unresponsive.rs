@@ -7,7 +7,7 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 
 use super::rmw::SET_NX;
 use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, unavailable, value, version};
-use crate::coordinator::peers::IDLE_CHECK_INTERVAL;
+use crate::coordinator::peers::{IDLE_CHECK_INTERVAL, PAUSE_CREDIT};
 use crate::coordinator::{BUSY_TIME_MAX, Tag};
 use crate::message::{Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
@@ -105,7 +105,7 @@ fn a_worker_detects_an_unresponsive_peer_even_if_no_operation_is_in_flight() {
     assert!(!harness.is_live(2) && harness.is_live(3));
 }
 
-/// A postponed check would look like a pause of the worker, after which stalls are measured from the start.
+/// A postponed check would look like a pause of the worker, which counts toward a stall only in part.
 #[test]
 fn a_tick_between_two_link_checks_does_not_postpone_the_second_check() {
     let mut harness = Harness::new();
@@ -193,15 +193,46 @@ fn a_worker_does_not_count_its_own_pause_as_a_stall() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
     harness.stall_links([2]);
-    harness.advance_ms(10 * TICK_MS);
     // `tick` is not called for 1.5 s, as if the worker were paused. The peer may have replied during that
     // time, so the pause must not count as a stall.
     harness.advance_ms(1_500);
     assert!(harness.is_live(2));
-    harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
+    harness.run_for(UNRESPONSIVE_AFTER - PAUSE_CREDIT - CHECK_DELAY_MAX);
     assert!(harness.is_live(2));
     harness.run_for(2 * CHECK_DELAY_MAX);
     assert!(!harness.is_live(2));
+}
+
+#[test]
+fn a_worker_with_recurring_pauses_still_detects_a_frozen_peer() {
+    for (pause_ms, running_ms) in [(200, 0), (200, 100), (400, 250), (1_000, 0)] {
+        let mut harness = Harness::new();
+        let write = harness.set(b"v", super::ALL);
+        harness.commit_batch();
+        harness.reply_as_replica(3, &Record::ABSENT);
+        harness.stall_links([2]);
+        let (running, mut observed) = (Duration::from_millis(running_ms), Duration::ZERO);
+        while observed < STALL_TIMEOUT + CHECK_DELAY_MAX {
+            // The pauses are large commands, which postpone the request timeout.
+            harness.core.on_busy(harness.now, NodeId(1));
+            harness.advance_ms(pause_ms);
+            harness.run_for(running);
+            observed += PAUSE_CREDIT + running;
+        }
+        assert!(!harness.is_live(2), "pauses of {pause_ms} ms, {running_ms} ms apart");
+        assert_eq!(harness.outcome(write), timeout(3, 2));
+    }
+}
+
+#[test]
+fn a_new_stall_does_not_continue_an_earlier_one() {
+    let mut harness = Harness::new();
+    harness.set(b"v", QUORUM);
+    for _ in 0..2 {
+        harness.stall_links([2]);
+        harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
+        assert!(harness.is_live(2));
+    }
 }
 
 #[test]
