@@ -109,6 +109,7 @@ pub(crate) struct RmwOp {
     started_at: MonoMicros,
     /// When the operation started, or started its latest read.
     read_started_at: MonoMicros,
+    has_reread_after_pause: bool,
     /// How many consecutive quorum reads have completed without waiting.
     immediate_read_count: u8,
     phase: RmwPhase,
@@ -161,6 +162,7 @@ impl RmwOp {
             failover,
             started_at: MonoMicros::default(),
             read_started_at: MonoMicros::default(),
+            has_reread_after_pause: false,
             immediate_read_count: 0,
             phase: RmwPhase::Locking,
             acceptors: None,
@@ -415,8 +417,10 @@ impl RmwOp {
         if self.has_forwarder_timed_out(cx) {
             return self.fail_as_unavailable();
         }
-        if cx.env.has_paused_since(self.read_started_at, cx.now.mono) {
-            // Another node may have acted as primary while this worker was suspended.
+        // Another node may have acted as primary during a pause. Reading again makes the result fresher, but no
+        // guarantee depends on it. Do so only once, or recurring pauses would starve the operation.
+        if !self.has_reread_after_pause && cx.env.has_paused_since(self.read_started_at, cx.now.mono) {
+            self.has_reread_after_pause = true;
             return self.start_quorum_read(cx);
         }
         if let Some(action) = self.check_failover(cx, record).or_else(|| self.wait_for_earlier_vote(cx)) {

@@ -252,6 +252,19 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
     assert!(matches!(harness.pending_requests(peer)[..], [(_, Message::Cas { .. })]));
 }
 
+#[test]
+fn recurring_pauses_do_not_starve_an_rmw_that_changes_nothing() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(1, b"old"));
+    let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    let peer = harness.shell.sent[0].to.0;
+    for _ in 0..2 {
+        harness.advance_ms(400);
+        harness.reply_as_replica(peer, &value(1, b"old"));
+    }
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Nil));
+}
+
 /// Delivers an increment that node 2 forwards at the level ONE. This node must not start the increment after
 /// `deadline`.
 fn receive_increment(harness: &mut Harness, request: u64, deadline: UnixMillis) {
