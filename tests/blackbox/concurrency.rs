@@ -2,7 +2,7 @@
 //! of several competing conditional writes succeeds.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread;
 
 use crate::support::{Client, Cluster, Reply};
@@ -31,6 +31,42 @@ fn concurrent_increments_through_all_nodes_are_each_applied_once() {
         (distinct_replies.len(), distinct_replies.last().copied()),
         (expected, i64::try_from(expected).ok())
     );
+}
+
+/// A plain `SET` does not pass this test, because it may be resent after a client has taken its value.
+#[test]
+fn a_set_with_get_or_in_a_transaction_takes_effect_exactly_once() {
+    const VALUE_COUNT: usize = 600;
+    let cluster = Cluster::start(3);
+    let mut taken: Vec<Reply> = Vec::new();
+    let is_finished = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let take_values = |mut client: Client| -> Vec<Reply> {
+            let polls = (0..1_000 * VALUE_COUNT).take_while(|_| !is_finished.load(Ordering::Relaxed));
+            polls.map(|_| client.run("GETDEL token")).filter(|reply| *reply != Reply::Null).collect()
+        };
+        let consumers = Vec::from_iter(
+            cluster.clients().into_iter().map(|client| scope.spawn(move || take_values(client))),
+        );
+        let mut producer = cluster.client(0);
+        for value in 0..VALUE_COUNT {
+            if value % 2 == 0 {
+                taken.push(producer.run(&format!("SET token v{value} GET")));
+            } else {
+                taken.push(producer.run("GETDEL token"));
+                producer.run("MULTI");
+                producer.run(&format!("SET token v{value}"));
+                assert_eq!(producer.run("EXEC"), Reply::Array(vec![Reply::ok()]));
+            }
+        }
+        is_finished.store(true, Ordering::Relaxed);
+        taken.extend(consumers.into_iter().flat_map(|consumer| consumer.join().unwrap()));
+        taken.push(producer.run("GETDEL token"));
+    });
+    taken.retain(|reply| *reply != Reply::Null);
+    assert_eq!(taken.len(), VALUE_COUNT);
+    let expected: BTreeSet<Reply> = (0..VALUE_COUNT).map(|value| Reply::bulk(&format!("v{value}"))).collect();
+    assert_eq!(BTreeSet::from_iter(taken), expected);
 }
 
 #[test]
