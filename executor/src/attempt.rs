@@ -8,6 +8,7 @@
 //! that it must not commit. The *host* is the worker or simulation that performs the attempt's I/O.
 
 mod bulk;
+mod expiry;
 mod remote;
 mod revalidation;
 
@@ -29,6 +30,7 @@ use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, Store, UnixMil
 use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
+use expiry::ValidityInterval;
 
 pub(crate) use remote::serve_remote_key;
 pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary};
@@ -119,6 +121,8 @@ pub(crate) enum Interruption {
     RemoteCollection(KeyBuf),
     /// A key has changed since the attempt read it, so the commit would fail.
     KeyChanged,
+    /// A transaction has [missed an expiry](expiry), and must run again at a later time.
+    MissedExpiry,
 }
 
 /// The state of one attempt. `S` is the host's [`AttemptHost::AttemptState`].
@@ -130,6 +134,7 @@ pub struct Attempt<S> {
     started_at: Cell<Now>,
     /// When the attempt started. None of its transactions sees an earlier time.
     created_at: UnixMillis,
+    validity: Cell<ValidityInterval>,
     read_level: Level,
     read_source: ReadSource,
     /// Whether a large collection that this node does not store interrupts the attempt, so that the request
@@ -153,6 +158,7 @@ impl<S: Default> Attempt<S> {
             state: S::default(),
             started_at: Cell::new(now),
             created_at: now.wall,
+            validity: Cell::new(ValidityInterval::UNBOUNDED),
             read_level,
             read_source,
             may_move,
@@ -169,6 +175,14 @@ impl<S: Default> Attempt<S> {
     /// attempt.
     pub(crate) fn begin_transaction(&self, now: Now) {
         self.started_at.set(Now { wall: now.wall.max(self.started_at().wall), ..now });
+        self.validity.update(ValidityInterval::for_next_transaction);
+    }
+
+    /// Interrupts the attempt if the running transaction has [missed an expiry](expiry).
+    pub(crate) fn check_expiries(&self) {
+        if self.validity.get().is_empty(self.started_at().wall) {
+            self.interrupt(Interruption::MissedExpiry);
+        }
     }
 
     /// When the running transaction started.
@@ -363,10 +377,17 @@ impl<S: Default> Attempt<S> {
     }
 
     fn add_to_read_set(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>, record: Record) {
+        self.narrow_validity(host, &record);
         match host.charge_read(&self.state, key, &record) {
             Ok(()) => self.write_set.borrow_mut().add_to_read_set(key, record),
             Err(error) => self.exceed_limit(error),
         }
+    }
+
+    fn narrow_validity(&self, host: &impl AttemptHost, record: &Record) {
+        let swept_until =
+            || UnixMillis(host.time().wall.0.saturating_sub(host.inspect(Coordinator::clock_skew_ms_max)));
+        self.validity.update(|validity| validity.with(record, self.started_at().wall, swept_until));
     }
 
     /// Reads `key` through the coordinator, and either adds it to the read set or interrupts the attempt.

@@ -34,6 +34,9 @@ const ATTEMPTS_MIN: usize = 10;
 const YIELD_DURATION_MAX: Duration = Duration::from_secs(10);
 /// After this many conflicts, a batch that has read stale data reads from [all replicas](ReadSource).
 const CONFLICTS_BEFORE_READ_ALL: usize = 2;
+/// A batch runs again at most this often because it has [missed an expiry](Interruption::MissedExpiry). Once is enough
+/// unless it reads other keys each time. Without a limit, a script that scans a busy cache would never commit.
+const MISSED_EXPIRIES_MAX: usize = 3;
 /// An attempt starts no further transaction once it has run for this long.
 const ATTEMPT_DURATION_MAX: Duration = Duration::from_millis(10);
 /// An attempt starts no further transaction once its rows and replies have this size.
@@ -122,6 +125,8 @@ pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
         conflict_count: 0,
         yield_count: 0,
         written_keys: Vec::new(),
+        missed_expiry_count: 0,
+        read_keys: Vec::new(),
     };
     let result = batch.run().await;
     if let retry_id @ Some(_) = batch.retry_id {
@@ -154,6 +159,9 @@ struct Batch<'e, H: Host> {
     yield_count: usize,
     /// The keys that the latest attempt has tried to write.
     written_keys: Vec<KeyBuf>,
+    missed_expiry_count: usize,
+    /// The read set of the latest attempt that has missed an expiry.
+    read_keys: Vec<KeyBuf>,
 }
 
 impl<H: Host> Batch<'_, H> {
@@ -201,6 +209,11 @@ impl<H: Host> Batch<'_, H> {
                     // Reads at the client's level wait for other transactions, which may need these locks.
                     self.retry_id.into_iter().for_each(|retry_id| host.release_retry_locks(retry_id));
                     self.read_source = self.fresh_read_source();
+                }
+                Some(Interruption::MissedExpiry) => {
+                    self.missed_expiry_count += 1;
+                    self.read_keys =
+                        attempt.write_set.borrow().read_digests().map(|(key, _)| key.clone()).collect();
                 }
                 None if self.remove_abandoned_entries().await => {}
                 interruption @ (None | Some(Interruption::KeyChanged | Interruption::LimitExceeded(_))) => {
@@ -260,6 +273,9 @@ impl<H: Host> Batch<'_, H> {
                 if matches!(*attempt.interruption.borrow(), Some(Interruption::Stopped(_))) {
                     return;
                 }
+                if self.missed_expiry_count < MISSED_EXPIRIES_MAX {
+                    attempt.check_expiries();
+                }
                 reply_bytes += reply.memory_bytes();
                 let is_large = attempt.is_large.get() || matches!(reply, Reply::Deferred { .. });
                 replies.push(reply);
@@ -274,14 +290,16 @@ impl<H: Host> Batch<'_, H> {
     /// Reads the keys that the batch is expected to access, concurrently. Sequential reads would take longer,
     /// so a conflict would be more likely, and a retry could outlast its priority claim.
     ///
-    /// The first attempt of a single command or script reads on demand, because it may not need all its keys.
+    /// The first attempt of a single command or script reads on demand, because it may not need all its keys. A
+    /// transaction takes its time after the preloading, so preloaded keys never make it miss an expiry.
     async fn preload(&self, attempt: &Attempt<H::AttemptState>) {
         let transactions = self.entries.iter().flat_map(|entry| &entry.request.transactions);
         let has_several_commands =
             transactions.flat_map(|transaction| transaction.commands()).nth(1).is_some();
-        if has_several_commands || self.retry_id.is_some() {
+        if has_several_commands || self.retry_id.is_some() || self.missed_expiry_count > 0 {
             let declared_keys = self.entries.iter().flat_map(|entry| entry.request.keys());
-            attempt.preload(&self.host, declared_keys.chain(self.written_keys.iter().map(KeyBuf::key))).await;
+            let accessed_keys = self.written_keys.iter().chain(&self.read_keys).map(KeyBuf::key);
+            attempt.preload(&self.host, declared_keys.chain(accessed_keys)).await;
         }
     }
 

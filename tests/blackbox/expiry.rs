@@ -2,7 +2,7 @@
 //! observe is that the keys are gone.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
@@ -97,12 +97,55 @@ fn every_replica_sweeps_each_expired_key_exactly_once() {
     assert_eq!(restarted_client.run("GET e:3"), Reply::bulk("tail"));
 }
 
+/// The number of iterations of an empty Lua loop that the client's node executes in a second.
+fn lua_iterations_per_second(client: &mut Client) -> f64 {
+    const ITERATIONS: u32 = 5_000_000;
+    let started_at = Instant::now();
+    client.call(&[b"EVAL", format!("for i = 1, {ITERATIONS} do end").as_bytes(), b"0"]);
+    f64::from(ITERATIONS) / started_at.elapsed().as_secs_f64()
+}
+
+/// A script reads a lease before it expires, and much later a key whose change is a consequence of that expiry.
+#[test]
+fn a_slow_script_sees_all_or_none_of_the_effects_of_an_expiry() {
+    // The commands that run before and after the expiry, the script's second read, and its duration in seconds.
+    let cases = [
+        ("HSETEX other PXAT # FIELDS 1 field 1", "PING", "'hexists', 'other', 'field'", 0.6),
+        ("SADD other holder", "SREM other holder", "'exists', 'other'", 0.6),
+        ("SET other 1 PXAT #", "PING", "'exists', 'other'", 2.5),
+    ];
+    for node_count in [1, 3] {
+        let cluster = Cluster::start_with(node_count, &["--ttl-sweep-interval", "1"]);
+        let (mut reader, mut writer) = (cluster.nodes[0].client(), cluster.nodes[node_count - 1].client());
+        let iterations_per_second = lua_iterations_per_second(&mut reader);
+        for (before, after, second_read, seconds) in cases {
+            let script = format!(
+                "local lease = redis.call('exists', 'lease') \
+                 for i = 1, {:.0} * lease do end return {{lease, redis.call({second_read})}}",
+                iterations_per_second * seconds
+            );
+            writer.run("DEL other");
+            let expiry =
+                (SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() + 150).to_string();
+            assert_eq!(writer.run(&format!("SET lease holder PXAT {expiry}")), Reply::ok());
+            assert!(!matches!(writer.run(&before.replace('#', &expiry)), Reply::Error(_)));
+            let reply = thread::scope(|scope| {
+                let reply = scope.spawn(|| reader.call(&[b"EVAL", script.as_bytes(), b"0"]));
+                eventually_equals("the lease has expired", &Reply::Null, || writer.run("GET lease"));
+                writer.run(after);
+                reply.join().unwrap()
+            });
+            let both = |value| Reply::Array(vec![Reply::Integer(value), Reply::Integer(value)]);
+            assert!(reply == both(0) || reply == both(1), "{reply:?} after {before} on {node_count} nodes");
+        }
+    }
+}
+
 /// A script reads a lease before it expires, and renews it afterward. Meanwhile, another client sees the expiry.
 #[test]
 fn a_key_that_a_client_has_seen_expire_is_not_revived_by_a_slow_renewal() {
     const RENEW: &str = "if redis.call('exists', KEYS[1]) == 0 then return 0 end \
                          for i = 1, tonumber(ARGV[1]) do end return redis.call('persist', KEYS[1])";
-    const CALIBRATION_ITERATIONS: u32 = 5_000_000;
     let observers: [fn(&mut Client, &str) -> bool; 3] = [
         |client, key| client.run(&format!("GET {key}")) == Reply::Null,
         |client, key| client.run(&format!("EXISTS {key} other")) == Reply::Integer(0),
@@ -114,17 +157,14 @@ fn a_key_that_a_client_has_seen_expire_is_not_revived_by_a_slow_renewal() {
     for node_count in [1, 3] {
         let cluster = Cluster::start_with(node_count, &[]);
         let (mut holder, mut observer) = (cluster.nodes[0].client(), cluster.nodes[node_count - 1].client());
-        let started_at = Instant::now();
-        let spin = format!("for i = 1, {CALIBRATION_ITERATIONS} do end");
-        holder.call(&[b"EVAL", spin.as_bytes(), b"0"]);
-        let loop_time = started_at.elapsed();
+        let iterations_per_second = lua_iterations_per_second(&mut holder);
         // The short scripts commit while the expiry needs a fence, and the long one after that. The short ones are
         // repeated, so that the expiry hits the polling observer at different points of a read.
         let script_times = [150; 10].into_iter().chain([1_500]).map(Duration::from_millis);
         for (observer_index, is_absent) in observers.iter().enumerate() {
             let mut expiry_count = 0;
             for (round, script_time) in script_times.clone().enumerate() {
-                let iterations = f64::from(CALIBRATION_ITERATIONS) * script_time.div_duration_f64(loop_time);
+                let iterations = iterations_per_second * script_time.as_secs_f64();
                 let (key, iterations) =
                     (&format!("lease:{observer_index}:{round}"), format!("{iterations:.0}"));
                 assert_eq!(holder.run(&format!("SET {key} holder PX 30")), Reply::ok());

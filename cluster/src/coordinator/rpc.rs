@@ -98,6 +98,11 @@ impl Coordinator {
         self.env.clock.is_trusted()
     }
 
+    /// The setting `max-clock-skew`.
+    pub fn clock_skew_ms_max(&self) -> u64 {
+        self.env.clock.skew_ms_max()
+    }
+
     /// Whether a transaction on `keys` may fail only because this node has just started or resumed: the node
     /// has not checked its clock yet, or has not yet connected to a majority of each key's replicas.
     pub fn is_warming_up<'k>(&self, now: Now, mut keys: impl Iterator<Item = KeyRef<'k>>) -> bool {

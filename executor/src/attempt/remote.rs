@@ -86,6 +86,7 @@ impl<S: Default> Attempt<S> {
             fetch_record_summary(host, key, Level::strict(Consistency::LocalAll)).await;
         }
         let summary = fetch_record_summary(host, key, self.level()).await;
+        summary.iter().for_each(|summary| self.narrow_validity(host, summary));
         if !summary.is_some_and(|summary| self.write_set.borrow_mut().add_summary(key, summary)) {
             self.fetch_whole(host, key).await;
         } else if let Err(error) = host.charge_read(&self.state, key, &Record::ABSENT) {
