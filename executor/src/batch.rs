@@ -291,7 +291,7 @@ impl<H: Host> Batch<'_, H> {
     /// so a conflict would be more likely, and a retry could outlast its priority claim.
     ///
     /// The first attempt of a single command or script reads on demand, because it may not need all its keys. A
-    /// transaction takes its time after the preloading, so preloaded keys never make it miss an expiry.
+    /// transaction's start time is set after the preloading, so preloaded keys never make it miss an expiry.
     async fn preload(&self, attempt: &Attempt<H::AttemptState>) {
         let transactions = self.entries.iter().flat_map(|entry| &entry.request.transactions);
         let has_several_commands =
