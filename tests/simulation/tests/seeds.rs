@@ -239,6 +239,7 @@ fn ordinary_seeds_that_once_failed_pass() {
     let options = SimulationOptions::default();
     let seeds = [
         8_022,  // A resent write found the disk full, and was reported as having had no effect.
+        17_874, // Read repair of a paged list pulled from eight hint holders, one after the other.
         19_177, // A node dropped its vote, and then accepted a delayed proposal for the same record.
         19_872, // A checkpoint after a failed commit made the pages skip a commit of the next process.
     ];

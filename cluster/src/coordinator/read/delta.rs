@@ -8,8 +8,6 @@
 //! An exchange only stores rows, as anti-entropy does, and a read still returns only a record on which a quorum
 //! agrees. If even an exchange of all rows does not make the digests match, the read fetches the whole records.
 
-use std::collections::VecDeque;
-
 use gyre_storage::{DeltaCursor, Hlc, KeyRef, Projection, Record};
 
 use super::repair::send_repair;
@@ -20,7 +18,7 @@ use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Res
 use crate::coordinator::shell::{CompletionTag, OpId, Shell};
 use crate::key::KeyBuf;
 use crate::level::{Consistency, Level};
-use crate::message::Message;
+use crate::message::{Message, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Failure;
 use crate::time::{MonoMicros, Now};
@@ -34,6 +32,8 @@ const SEARCH_TIME_DIVISOR: u32 = 16;
 /// A collection is copied to a fallback only if it is within this size, or within this many spill buffers.
 const COPIED_BYTES_MAX: usize = 8 << 20;
 const COPIED_BUFFERS_MAX: usize = 4;
+/// Each request of a transfer advances its round by this amount, which exceeds every replica index.
+const ROUND_STEP: u8 = 16;
 
 /// The progress of the search for one key. All reads of a worker share it, and it outlives their timeouts.
 #[derive(Debug)]
@@ -119,7 +119,7 @@ impl ReadRound {
         cx.env
             .delta_repairs
             .retain(|repair| !matches!(repair.exchange, Exchange::EndedAt(at) if now > at + timeout));
-        let transfers = self.plan_transfers(cx.env.config.node, local);
+        let this_node = cx.env.config.node;
         if find_repair(cx).is_none() {
             cx.env.statistics.digest_mismatches += 1;
             cx.env.delta_repairs.push(DeltaRepair {
@@ -141,14 +141,14 @@ impl ReadRound {
         });
         let first_batch = DeltaCursor::since(if is_partial { since } else { Hlc::ZERO });
         repair.next_window_ms = is_partial.then_some(window_ms * WINDOW_GROWTH_FACTOR);
-        let exchange = DeltaExchangeOp { transfers, first_batch, next_batch: None, awaited: None, round: 0 };
-        repair.exchange = Exchange::Queued(Box::new(exchange));
+        repair.exchange = Exchange::Queued(Box::new(self.plan_exchange(this_node, local, first_batch)));
         true
     }
 
     /// This node first pulls from one replica of each differing state, and then pushes to the key's own replicas.
-    fn plan_transfers(&self, this_node: NodeId, local: &Record) -> VecDeque<Transfer> {
-        let (mut digests, mut transfers) = (vec![self.digest_scope().digest(local)], VecDeque::new());
+    fn plan_exchange(&self, this_node: NodeId, local: &Record, first_batch: DeltaCursor) -> DeltaExchangeOp {
+        let (mut digests, mut exchange) =
+            (vec![self.digest_scope().digest(local)], DeltaExchangeOp::default());
         for (index, reply) in self.replies.iter().enumerate() {
             let digest = match reply {
                 ReplicaReply::Digest(digest) => *digest,
@@ -158,13 +158,13 @@ impl ReadRound {
             let peer = self.replicas.contact(index);
             if !digests.contains(&digest) {
                 digests.push(digest);
-                transfers.push_front(Transfer { from: peer, to: this_node });
+                exchange.transfers.push(Transfer::new(index, peer, this_node, first_batch));
             }
             if peer != this_node && !self.replicas.is_fallback(index) {
-                transfers.push_back(Transfer { from: this_node, to: peer });
+                exchange.queued_pushes.push(Transfer::new(index, this_node, peer, first_batch));
             }
         }
-        transfers
+        exchange
     }
 }
 
@@ -197,63 +197,89 @@ impl Coordinator {
     }
 }
 
-/// The copying of a delta from one replica to another.
-#[derive(Clone, Copy, Debug)]
+/// The copying of a delta from one replica to another, one batch at a time.
+///
+/// The methods that advance a transfer return `false` once it has completed or failed.
+#[derive(Debug)]
 struct Transfer {
     from: NodeId,
     to: NodeId,
-}
-
-/// Performs the transfers of one window, one batch at a time. A transfer that fails is skipped.
-#[derive(Debug)]
-pub(crate) struct DeltaExchangeOp {
-    /// The current transfer, followed by the remaining ones.
-    transfers: VecDeque<Transfer>,
-    first_batch: DeltaCursor,
-    /// The batch of the current transfer that is being read, or is read next; `None` after its last batch.
+    /// The batch that is being read, or is read next; `None` after the last batch.
     next_batch: Option<DeltaCursor>,
     /// The node that is reading or storing a batch.
-    awaited: Option<NodeId>,
+    awaited: NodeId,
+    /// The round of the latest request. Modulo [`ROUND_STEP`] it is the replica index of the peer, which tells apart
+    /// the replies of the local store to concurrent transfers.
     round: u8,
 }
 
-impl DeltaExchangeOp {
-    fn await_reply(&mut self, cx: &mut Context<'_>, node: NodeId) {
-        (self.awaited, self.round) = (Some(node), self.round.wrapping_add(1));
+impl Transfer {
+    fn new(replica_index: usize, from: NodeId, to: NodeId, first_batch: DeltaCursor) -> Transfer {
+        let round = u8::try_from(replica_index).ok().filter(|&round| round < ROUND_STEP);
+        let round = round.expect("a set of replicas fits in a 16-bit mask");
+        Transfer { from, to, next_batch: Some(first_batch), awaited: from, round }
+    }
+
+    /// Returns the ID for a request to `node`, and postpones the deadline of the exchange.
+    fn begin_request(&mut self, cx: &mut Context<'_>, node: NodeId) -> RequestId {
+        (self.awaited, self.round) = (node, self.round.wrapping_add(ROUND_STEP));
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
+        cx.op.request(self.round)
     }
 
-    fn read_batch(&mut self, cx: &mut Context<'_>) -> Action {
-        let Some(&Transfer { from, .. }) = self.transfers.front().filter(|_| running_repair(cx).is_some())
+    fn read_batch(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(cursor) = self.next_batch.filter(|_| running_repair(cx).is_some()).map(DeltaCursor::encode)
         else {
-            return Action::Remove;
+            return false;
         };
-        let Some(cursor) = self.next_batch.map(DeltaCursor::encode) else { return self.next_transfer(cx) };
-        self.await_reply(cx, from);
-        let (request, key) = (cx.op.request(self.round), cx.key.with_projection(Projection::Delta(&cursor)));
-        if cx.is_self(from) {
+        let request = self.begin_request(cx, self.from);
+        let key = cx.key.with_projection(Projection::Delta(&cursor));
+        if cx.is_self(self.from) {
             let batch = cx.shell.read(CompletionTag::Op(request), key);
-            return batch.map_or(Action::Wait, |batch| self.store_batch(cx, &batch));
+            return batch.is_none_or(|batch| self.store_batch(cx, &batch));
         }
-        let is_sent = cx.send(from, &Message::Read { request, level: Level::strict(Consistency::One), key });
-        if is_sent { Action::Wait } else { self.next_transfer(cx) }
+        cx.send(self.from, &Message::Read { request, level: Level::strict(Consistency::One), key })
     }
 
-    fn store_batch(&mut self, cx: &mut Context<'_>, batch: &Record) -> Action {
-        let to = self.transfers.front().expect("a transfer is in progress").to;
+    fn store_batch(&mut self, cx: &mut Context<'_>, batch: &Record) -> bool {
         self.next_batch =
             self.next_batch.zip(batch.elements()).and_then(|(cursor, batch)| cursor.after(batch));
-        self.await_reply(cx, to);
-        let is_sent =
-            batch.rows(cx.key).next().is_some() && send_repair(cx, to, cx.op.request(self.round), batch);
+        let request = self.begin_request(cx, self.to);
+        let is_sent = batch.rows(cx.key).next().is_some() && send_repair(cx, self.to, request, batch);
         cx.env.statistics.repairs_blocking += u64::from(is_sent);
-        if is_sent { Action::Wait } else { self.next_transfer(cx) }
+        is_sent
     }
 
-    fn next_transfer(&mut self, cx: &mut Context<'_>) -> Action {
-        self.transfers.pop_front();
-        self.next_batch = Some(self.first_batch);
-        self.read_batch(cx)
+    fn on_response(&mut self, cx: &mut Context<'_>, response: &Response) -> bool {
+        if response.from != self.awaited || !response.applies_to(self.round) {
+            return true;
+        }
+        match &response.body {
+            ResponseBody::Found(batch) => self.store_batch(cx, batch),
+            ResponseBody::Applied | ResponseBody::Superseded { .. } => self.read_batch(cx),
+            _ => false,
+        }
+    }
+}
+
+/// Performs the transfers of one window: first all pulls concurrently, and then all pushes. The number of round trips
+/// therefore does not grow with the number of replicas and hint holders. A transfer that fails is skipped.
+#[derive(Debug, Default)]
+pub(crate) struct DeltaExchangeOp {
+    /// The transfers of the current phase that have not ended.
+    transfers: Vec<Transfer>,
+    /// The pushes, which wait for the pulls because they pass on the pulled rows.
+    queued_pushes: Vec<Transfer>,
+}
+
+impl DeltaExchangeOp {
+    /// Starts the pushes once the pulls have ended, and ends the exchange after the pushes.
+    fn advance(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.transfers.is_empty() {
+            self.transfers = std::mem::take(&mut self.queued_pushes);
+            self.transfers.retain_mut(|push| push.read_batch(cx));
+        }
+        if self.transfers.is_empty() { Action::Remove } else { Action::Wait }
     }
 }
 
@@ -266,23 +292,18 @@ fn running_repair<'c>(cx: &'c mut Context<'_>) -> Option<&'c mut DeltaRepair> {
 impl Operation for DeltaExchangeOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
         find_repair(cx).expect("a search has queued the exchange").exchange = Exchange::Running(cx.op);
-        self.next_batch = Some(self.first_batch);
-        self.read_batch(cx)
+        self.transfers.retain_mut(|pull| pull.read_batch(cx));
+        self.advance(cx)
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        if Some(response.from) != self.awaited || !response.applies_to(self.round) {
-            return Action::Wait;
-        }
-        match response.body {
-            ResponseBody::Found(batch) => self.store_batch(cx, &batch),
-            ResponseBody::Applied | ResponseBody::Superseded { .. } => self.read_batch(cx),
-            _ => self.next_transfer(cx),
-        }
+        self.transfers.retain_mut(|transfer| transfer.on_response(cx, &response));
+        self.advance(cx)
     }
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
-        self.next_transfer(cx)
+        self.transfers.clear();
+        self.advance(cx)
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {

@@ -11,7 +11,7 @@ use crate::outcome::AbortCause;
 
 /// Returns a harness with five nodes, in which node 1 is the first of the key's three replicas. Also returns
 /// the other two replicas, and the two remaining nodes, which can act as fallbacks.
-fn harness() -> (Harness, [u64; 2], [u64; 2]) {
+pub(super) fn harness() -> (Harness, [u64; 2], [u64; 2]) {
     let harness = Harness::with_nodes(5, |replicas| replicas[0] == NodeId(1));
     let other_replicas = [harness.replicas[1].0, harness.replicas[2].0];
     let slot = KeyRef::new(0, harness.key.as_bytes()).slot();
@@ -19,7 +19,7 @@ fn harness() -> (Harness, [u64; 2], [u64; 2]) {
     (harness, other_replicas, fallbacks.try_into().unwrap())
 }
 
-fn hint_targets(targets: &[u64]) -> HintTargetSet {
+pub(super) fn hint_targets(targets: &[u64]) -> HintTargetSet {
     HintTargetSet::new(targets.iter().map(|&node| NodeId(node)))
 }
 
@@ -174,7 +174,7 @@ fn a_transaction_skips_its_local_attempt_while_a_replica_is_stale() {
 }
 
 /// A hash whose fields have the given IDs and values of 1,000 bytes.
-fn hash(ids: std::ops::Range<u128>) -> Record {
+pub(super) fn hash(ids: std::ops::Range<u128>) -> Record {
     let mut patch = Patch::default();
     ids.for_each(|raw| patch.put(ElementId { kind: ElementKind::Hash, raw }, b"field", &[0; 1_000]));
     let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());

@@ -6,6 +6,7 @@
 
 mod counters;
 mod counts;
+mod deltas;
 mod expiry;
 mod failover;
 mod fence;
