@@ -208,8 +208,8 @@ struct Transfer {
     next_batch: Option<DeltaCursor>,
     /// The node that is reading or storing a batch.
     awaited: NodeId,
-    /// The round of the latest request. Modulo [`ROUND_STEP`] it is the replica index of the peer, which tells apart
-    /// the replies of the local store to concurrent transfers.
+    /// The round of the latest request. Modulo [`ROUND_STEP`] it is the replica index of the peer, so that each
+    /// reply of the local store matches only one of the concurrent transfers.
     round: u8,
 }
 
