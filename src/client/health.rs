@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Coverage;
 
 use crate::worker::node::Node;
@@ -45,8 +46,8 @@ pub struct Health {
     pub state: HealthState,
     /// The reason for `state`, as a sentence without a final period.
     pub reason: String,
-    /// The reason why stopping one of the cluster's nodes now could leave some key unavailable at QUORUM.
-    /// `None` if it is safe to stop any one node.
+    /// The reason why stopping one of the cluster's nodes now could leave some key unavailable at QUORUM, or
+    /// make its quorum depend on a stale replica. `None` if it is safe to stop any one node.
     pub cannot_stop_reason: Option<String>,
     /// How many slots have a quorum, and how many would still have one if another replica failed.
     pub coverage: Coverage,
@@ -73,6 +74,8 @@ struct HealthInputs {
     members_with_incomplete_slots: Vec<String>,
     /// Addresses of the members that have just started, and have not reported whether their slots are complete.
     members_with_unknown_state: Vec<String>,
+    /// Addresses of the live members of this datacenter for which hinted handoff has not completed.
+    members_with_pending_hints: Vec<String>,
 }
 
 /// The step of startup that `node` has not completed yet, or `None` if it has completed all of them.
@@ -96,7 +99,7 @@ pub fn check(node: &Node) -> Health {
         true => store_failure.is_none(),
         false => node.peers.is_up(id) && !node.is_unresponsive(id),
     };
-    let ring = node.ring();
+    let (ring, local_ring) = (node.ring(), node.local_ring());
     let members = (**topology).as_ref().map(|topology| topology.members.values());
     let members = members.into_iter().flatten().filter(|member| ring.contains(member.id));
     let mut inputs = HealthInputs {
@@ -105,8 +108,7 @@ pub fn check(node: &Node) -> Health {
             .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
         startup_wait_reason: startup_wait_reason(node),
         has_left: node.has_left(node.id),
-        coverage: node
-            .local_ring()
+        coverage: local_ring
             .coverage(|id| is_live(id) && !node.is_disk_full(id) && !node.has_incomplete_slots(id)),
         ..HealthInputs::default()
     };
@@ -119,10 +121,21 @@ pub fn check(node: &Node) -> Health {
             inputs.members_with_incomplete_slots.push(member.client_addr.to_string());
         } else if !node.knows_current_state(member) {
             inputs.members_with_unknown_state.push(member.client_addr.to_string());
+        } else if local_ring.contains(member.id) && has_pending_hints(node, member.id) {
+            inputs.members_with_pending_hints.push(member.client_addr.to_string());
         }
     }
     inputs.store_failure = store_failure;
     evaluate(inputs)
+}
+
+/// Whether `node`, or a peer that is connected to it, holds hints for `target`.
+fn has_pending_hints(node: &Node, target: NodeId) -> bool {
+    let control = node.control_status.load();
+    let connected_peers = control.peers.iter().filter(|view| view.id != target && node.peers.is_up(view.id));
+    let mut peer_states = connected_peers.filter_map(|view| view.node_state.as_ref());
+    peer_states.any(|state| state.hint_targets.may_include(target))
+        || node.store.hint_stats().iter().any(|stats| NodeId(stats.target) == target)
 }
 
 /// The readiness of a node: whether a rolling restart may proceed to the next node. Once a node has caught up,
@@ -138,11 +151,10 @@ impl Readiness {
         /// After this long, a node no longer waits for peers that it cannot reach.
         const PEER_WAIT_MAX: Duration = Duration::from_secs(30);
         let (health, control) = (check(node), node.control_status.load());
-        let mut peer_states = control
-            .peers
-            .iter()
-            .filter(|view| node.peers.is_up(view.id))
-            .map(|view| view.node_state.as_ref());
+        let has_heard_from_peers = || {
+            control.peers.len() + 1 >= node.ring().members().len()
+                && control.peers.iter().all(|view| view.node_state.is_some() || !node.peers.is_up(view.id))
+        };
         // A cluster with full disks still serves reads, and needs its clients to delete keys.
         let has_quorum = || {
             node.local_ring().coverage(|id| id == node.id || node.peers.is_up(id)).has_majority_everywhere()
@@ -160,10 +172,7 @@ impl Readiness {
             health.reason
         } else if !node.ring().contains(node.id) {
             "this node is joining the ring".into()
-        } else if !node.store.is_full()
-            && (control.peers.len() + 1 < node.ring().members().len()
-                || peer_states.any(|state| state.is_none_or(|state| state.hint_targets.may_include(node.id))))
-        {
+        } else if !node.store.is_full() && (!has_heard_from_peers() || has_pending_hints(node, node.id)) {
             "this node is receiving the writes that it has missed".into()
         } else {
             self.has_caught_up.store(true, Ordering::Relaxed);
@@ -221,6 +230,11 @@ fn evaluate(inputs: HealthInputs) -> Health {
         Some(format!(
             "these nodes have just started, and have not reported whether they have all their data: {}",
             inputs.members_with_unknown_state.join(", ")
+        ))
+    } else if !inputs.members_with_pending_hints.is_empty() {
+        Some(format!(
+            "these nodes are stale until hinted handoff completes: {}",
+            inputs.members_with_pending_hints.join(", ")
         ))
     } else {
         None

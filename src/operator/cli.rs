@@ -285,7 +285,7 @@ fn status_command() -> Command {
     query_command("status", "Show the cluster's health, and each node's state, address and share of the ring")
         .arg(flag("can-stop").help(
             "Check whether it is safe to stop a node: exit with status 0 only if every key would remain \
-             readable and writable after any one node is stopped",
+             readable and writable after any one node is stopped, and hinted handoff has completed",
         ))
 }
 

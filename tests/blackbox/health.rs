@@ -66,6 +66,39 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     assert_eq!(nodes[0].cluster_info().unwrap().0, "fail");
 }
 
+#[test]
+fn no_node_is_safe_to_stop_until_a_restarted_node_has_received_its_hints() {
+    let mut cluster = Cluster::start_with(3, &["--hint-replay-rate", "1"]);
+    cluster.nodes[2].kill();
+    cluster.wait_until_marked_down(&[2]);
+    let mut client = cluster.client(0);
+    for index in 0..500 {
+        assert_eq!(client.run(&format!("SET key{index} value")), Reply::ok());
+    }
+    cluster.nodes[2].restart();
+    let reason = format!("stale until hinted handoff completes: {}", cluster.nodes[2].address());
+    for node in &cluster.nodes {
+        eventually("the check names the stale node", || {
+            let text = String::from_utf8(node.run_cli(&["status", "--can-stop"]).stderr).unwrap();
+            if text.contains(&reason) { Ok(()) } else { Err(text) }
+        });
+    }
+    eventually("SHUTDOWN SAFE is rejected for the same reason", || {
+        let reply = client.run("SHUTDOWN SAFE");
+        if reply.error().contains(&reason) { Ok(()) } else { Err(reply) }
+    });
+
+    for mut client in cluster.clients() {
+        assert_eq!(client.run("CONFIG SET hint-replay-rate 100000"), Reply::ok());
+    }
+    for node in &cluster.nodes {
+        eventually("a node can be stopped safely", || {
+            let output = node.run_cli(&["status", "--can-stop"]);
+            if output.status.success() { Ok(()) } else { Err(output) }
+        });
+    }
+}
+
 /// The test freezes two of the three nodes with SIGSTOP. The remaining node rejects requests as soon as its
 /// links to those peers have stalled. That node's health state must change to `unavailable` at the same time,
 /// although the gossip failure detector takes longer to mark those peers as down.
