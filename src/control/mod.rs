@@ -38,7 +38,7 @@ use gyre_cluster::rmw::RmwReply;
 use gyre_cluster::tombstone_gc::member_expiry::ExpiryVote;
 use gyre_cluster::topology::{Plan, Topology};
 use gyre_storage::{EvictionSample, KeyRef, SlotRange};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::spawn_local;
 
 use crate::config::Config;
@@ -69,6 +69,8 @@ struct ControlShell {
     status_refreshed_at: Cell<Option<Instant>>,
     /// Whether the shutdown that follows this node's decommissioning has been scheduled.
     is_exit_scheduled: Cell<bool>,
+    /// See [`hints::BATCHED_REPLAYS_MAX`].
+    batched_replay_permits: Arc<Semaphore>,
 }
 
 /// Starts the control plane on `worker`, which must not serve clients.
@@ -100,6 +102,7 @@ pub fn start(worker: &Rc<Worker>) {
         timer_wakeup: Notify::new(),
         status_refreshed_at: Cell::default(),
         is_exit_scheduled: Cell::default(),
+        batched_replay_permits: Arc::new(Semaphore::new(hints::BATCHED_REPLAYS_MAX)),
     });
     worker.set_control_plane(Rc::clone(&shell) as Rc<dyn ControlPlane>);
     effects.into_iter().for_each(|effect| shell.execute(effect));
@@ -266,8 +269,9 @@ impl ControlShell {
                 spawn_local(Rc::clone(self).run_job(job));
             }
             ControlEffect::ReplayHints { target, hints } => {
+                let permits = Arc::clone(&self.batched_replay_permits);
                 node.on_worker(BACKGROUND_WORKER, move |worker| {
-                    spawn_local(hints::replay(Rc::clone(worker), target, hints));
+                    spawn_local(hints::replay(Rc::clone(worker), target, hints, permits));
                 });
             }
             ControlEffect::DeleteExpired { db, key } => node.on_worker(BACKGROUND_WORKER, move |worker| {

@@ -250,6 +250,52 @@ fn hinted_handoff_delivers_every_command_of_a_transaction_on_a_large_collection(
     }
 }
 
+/// With three nodes the replicas hold the hints, and with four a fallback does.
+#[test]
+fn hinted_handoff_of_a_large_collection_completes_only_when_the_target_has_every_row() {
+    const LEN: usize = 4_000;
+    // At this rate, anti-entropy takes much longer than the test. A fallback keeps a hint for two request timeouts.
+    let flags = [
+        "--repair-interval",
+        "0",
+        "--repair-rate",
+        "1",
+        "--row-cache-size",
+        "1mb",
+        "--request-timeout-ms",
+        "5000",
+    ];
+    for node_count in [3, 4] {
+        let mut cluster = Cluster::start_with(node_count, &flags);
+        let (mut client, stale_address) = (cluster.client(0), cluster.nodes[2].address().to_string());
+        let tag = (0..100).map(|number| format!("{{{number}}}")).find(|tag| {
+            let replicas = client.run(&format!("GYRE RING KEY {tag}")).field("replicas").cloned().unwrap();
+            replicas
+                .array()
+                .iter()
+                .any(|node| node.field("address").cloned().unwrap().text() == stale_address)
+        });
+        let (list, set) = tag.map(|tag| (format!("{tag}list"), format!("{tag}set"))).unwrap();
+        client.run("CONSISTENCY ALL");
+        fill(&mut client, &format!("RPUSH {list}"), 0..100, value);
+        fill(&mut client, &format!("SADD {set}"), 0..100, value);
+        client.run("CONSISTENCY QUORUM");
+        cluster.nodes[2].terminate();
+        cluster.wait_until_marked_down(&[2]);
+        fill(&mut client, &format!("RPUSH {list}"), 100..LEN, value);
+        fill(&mut client, &format!("SADD {set}"), 100..LEN, value);
+        fill(&mut client, &format!("SREM {set}"), 0..200, value);
+        assert_eq!(client.run(&format!("LTRIM {list} 50 -1")), Reply::ok());
+
+        cluster.nodes[2].restart();
+        eventually_equals("hinted handoff has completed", &"1".to_string(), || client.status("can-stop"));
+        let mut restarted = cluster.nodes[2].client_when_ready();
+        restarted.run("CONSISTENCY ONE STRICT");
+        assert_eq!(restarted.run(&format!("SCARD {set}")).integer(), 3_800, "{node_count} nodes");
+        assert_values(restarted.run(&format!("LRANGE {list} 0 -1")), 50..LEN);
+    }
+}
+
 #[test]
 fn a_sample_that_visits_many_cached_pages_succeeds() {
     let cluster = Cluster::start_with(1, &["--row-cache-size", "8mb"]);
