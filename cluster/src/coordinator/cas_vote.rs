@@ -105,6 +105,9 @@ pub(super) struct InDoubtVote {
     encoded_proposal: Vec<u8>,
     /// Set by the recovery if a majority of the replicas has stored the row.
     pub(super) is_committed: AtomicBool,
+    /// Set if the recovery has proposed the row to a replica that forms a majority with this node only in the
+    /// old ring of a transition. The client must then not be told that the command has succeeded.
+    pub(super) has_old_ring_acceptor: AtomicBool,
 }
 
 impl InDoubtVote {
@@ -116,6 +119,7 @@ impl InDoubtVote {
             key: KeyBuf::of(proposal.row.key),
             encoded_proposal,
             is_committed: AtomicBool::new(false),
+            has_old_ring_acceptor: AtomicBool::new(false),
         }
     }
 

@@ -218,15 +218,17 @@ impl Replicas {
     }
 
     /// The contacts believed to be alive, in the order in which they are tried as primary.
+    ///
+    /// During a ring transition, the owners in both rings come first. Any other primary needs a two-phase
+    /// compare-and-set, which cannot be recovered if that primary fails.
     pub(crate) fn primary_candidates(self) -> impl Iterator<Item = NodeId> {
         let alive = self.sort_by_preference(0..self.len()).filter(move |&index| self.has_live_contact(index));
-        let preferred = if self.incomplete == 0 {
-            u16::MAX
-        } else {
-            self.quorum_masks.old & self.live_owners() & !self.incomplete
-        };
+        let complete_owners = self.quorum_masks.old & self.live_owners() & !self.incomplete;
+        let in_both_rings = complete_owners & self.quorum_masks.new;
+        let preferred = if self.incomplete == 0 { u16::MAX } else { complete_owners };
         let select = |mask: u16| alive.clone().filter(move |&index| mask & bit(index) != 0);
-        select(preferred).chain(select(!preferred)).map(move |index| self.contact(index))
+        let order = select(in_both_rings).chain(select(preferred & !in_both_rings)).chain(select(!preferred));
+        order.map(move |index| self.contact(index))
     }
 
     /// Whether any owner is absent.

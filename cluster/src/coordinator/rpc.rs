@@ -59,7 +59,8 @@ impl Coordinator {
     /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
     /// replica is alive and no fallback can be used, for example because `quorum_mode` is strict.
     pub fn primary_of(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Option<NodeId> {
-        if self.env.peers.are_all_writable && self.env.peers.incomplete.is_empty() {
+        let is_in_transition = self.env.ring.owner_masks(key.slot()).new != 0;
+        if self.env.peers.are_all_writable && self.env.peers.incomplete.is_empty() && !is_in_transition {
             return self.replicas_of(key).first().copied();
         }
         self.env.replicas(key, Scope::Local, quorum_mode).primary_candidates().next()

@@ -15,6 +15,11 @@
 //! could still overwrite it, so case 1 does not apply. In case 3, the primary then proposes the value of the
 //! blind write with a new version, which supersedes the row.
 //!
+//! During a ring transition, the unreachable replica may be the only one that forms a majority of both rings
+//! with the primary. A majority of the old ring then suffices in case 3, because it intersects every joint
+//! quorum. It does not intersect the quorums of nodes that have already finished the transition, so the
+//! client is told that the outcome is unknown.
+//!
 //! Cancellations and repeated proposals carry a *ballot*, a fresh timestamp, so that a cancellation covers
 //! every earlier proposal but no later one.
 
@@ -194,9 +199,9 @@ impl CasRecoveryOp {
         local_record.map_or(Action::Wait, |local_record| self.propose(cx, &local_record))
     }
 
+    /// The mask of the live replicas that may accept the repeated proposal.
     fn acceptor_mask(&self, cx: &Context<'_>) -> u16 {
-        let levels = (Consistency::Quorum, Consistency::Quorum).into();
-        Acceptors::of(&self.replicas, cx.env.config.node, levels).map_or(0, Acceptors::one_phase_mask)
+        majority_partners(cx, &self.replicas) | majority_partners(cx, &self.replicas.current_owners_only())
     }
 
     /// The original proposal if the key is unchanged, and otherwise the key's current value with a new version.
@@ -218,6 +223,9 @@ impl CasRecoveryOp {
             return Action::Remove;
         }
         self.enter(Phase::Proposing);
+        if self.acceptor_mask(cx) != majority_partners(cx, &self.replicas) {
+            self.vote.has_old_ring_acceptor.store(true, Ordering::SeqCst);
+        }
         let mode = CasMode::Repeat { ballot: self.ballot.hlc };
         let message = self.proposal(cx.key).message(cx.op.request(self.round), mode);
         self.awaited_mask = cx.send_to_replicas(&self.replicas, self.acceptor_mask(cx), &message);
@@ -253,6 +261,12 @@ impl CasRecoveryOp {
         self.enter(Phase::Recovered);
         Action::Remove
     }
+}
+
+/// The mask of the live `replicas` of which each forms a majority with this node.
+fn majority_partners(cx: &Context<'_>, replicas: &Replicas) -> u16 {
+    let levels = (Consistency::Quorum, Consistency::Quorum).into();
+    Acceptors::of(replicas, cx.env.config.node, levels).map_or(0, Acceptors::one_phase_mask)
 }
 
 /// Whether the latest write of `record` has stored only a string value or a tombstone.

@@ -108,7 +108,7 @@ impl RmwOp {
             cx.poll_soon();
             return Action::Wait;
         }
-        if !vote.is_committed.load(Ordering::SeqCst) {
+        if !vote.is_committed.load(Ordering::SeqCst) || vote.has_old_ring_acceptor.load(Ordering::SeqCst) {
             return Action::time_out(self.write_quorum().needed(), 0);
         }
         self.round = self.round.wrapping_add(1);

@@ -1,6 +1,8 @@
 //! Tests of the primary's durable vote in a compare-and-set (CAS), and of its recovery when the outcome of the
 //! CAS is unknown. The node under test is the primary.
 
+use std::sync::Arc;
+
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, KeyRef, Patch, Projection, Record, Row, Store, UnixMillis,
 };
@@ -13,6 +15,7 @@ use crate::level::QuorumMode;
 use crate::message::{CasMode, Message, Reason};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
+use crate::ring::{Ring, RingMember};
 use crate::rmw::{Rmw, RmwReply};
 
 /// Whether the only unanswered request to node 2, which must be a CAS, is a repeated one; and its row.
@@ -292,4 +295,75 @@ fn a_newer_counter_cell_of_an_overwritten_value_does_not_make_a_vote_obsolete() 
     harness.advance_ms(0);
     harness.reply_as_replica(2, &record);
     assert_eq!(pending_cas(&harness), (true, row));
+}
+
+/// A harness in the joint step of a transition in which node 4 replaces node 3 as a replica of the key.
+/// `old_replicas` is the key's preference list in the old ring.
+fn joint_harness(old_replicas: [u64; 3]) -> Harness {
+    let ring_of = |ids: [u64; 3]| Ring::build(&ids.map(|id| RingMember::new(NodeId(id), 16)), 3);
+    let (old_ring, mut harness) = (ring_of([1, 2, 3]), Harness::with_nodes(4, |_| true));
+    let is_suitable =
+        |key: &String| old_ring.replicas(KeyRef::new(0, key.as_bytes()).slot()) == old_replicas.map(NodeId);
+    harness.key = (0..10_000).map(|n| format!("key-{n}")).find(is_suitable).unwrap();
+    harness.core.set_ring(Arc::new(old_ring.joined_with(&ring_of([1, 2, 4]))), 2);
+    // Discard the announcements of the new epoch.
+    harness.advance_ms(1);
+    harness.shell.sent.clear();
+    harness
+}
+
+/// Whether a repeated proposal awaits the reply of `node`.
+fn has_repeated_cas(harness: &Harness, node: u64) -> bool {
+    matches!(harness.pending_requests(node)[..], [(_, Message::Cas { mode: CasMode::Repeat { .. }, .. })])
+}
+
+/// If the vote were dropped, the other three nodes would continue without a row that node 2 may have stored.
+#[test]
+fn a_vote_is_recovered_through_the_old_ring_if_the_only_acceptor_of_a_joint_quorum_fails() {
+    let mut harness = joint_harness([1, 2, 3]);
+    let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    let (_, row) = pending_cas(&harness);
+    harness.disconnect(2);
+    harness.advance_ms(0);
+    for node in [3, 4] {
+        harness.reply_as_replica(node, &Record::ABSENT);
+    }
+    assert!(has_repeated_cas(&harness, 3) && !has_repeated_cas(&harness, 4));
+    assert_eq!(write_conflict(&harness), Some(Reason::Busy));
+    run_recovery(&mut harness, &[(3, &Record::ABSENT)]);
+    // Nodes that have finished the transition could have committed a competing write on nodes 2 and 4.
+    assert_eq!((harness.outcome(tag), harness.shell.record), (timeout(2, 0), Some(row)));
+}
+
+/// Node 2 can neither read nor validate, as if it were restoring lost data.
+#[test]
+fn a_vote_is_recovered_during_a_transition_if_the_only_acceptor_of_a_joint_quorum_cannot_read() {
+    let mut harness = joint_harness([1, 2, 3]);
+    harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    let (_, row) = pending_cas(&harness);
+    for _ in 0..10 {
+        for node in [2, 3, 4] {
+            while !harness.pending_requests(node).is_empty() {
+                match node {
+                    2 => harness.reply_with_storage_error(node),
+                    _ => harness.reply_as_replica(node, &Record::ABSENT),
+                }
+            }
+        }
+        harness.commit_batch();
+        harness.advance_ms(20);
+    }
+    assert_eq!((write_conflict(&harness), harness.shell.record), (None, Some(row)));
+}
+
+#[test]
+fn the_primary_during_a_transition_is_a_replica_in_both_rings() {
+    let mut harness = joint_harness([3, 1, 2]);
+    let primary = |harness: &Harness| {
+        harness.core.primary_of(KeyRef::new(0, harness.key.as_bytes()), QuorumMode::Strict)
+    };
+    assert_eq!(primary(&harness), Some(NodeId(1)));
+    harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { mode: CasMode::Store, .. })]));
+    assert_eq!(harness.shell.log.len(), 1, "the vote is durable");
 }
