@@ -223,9 +223,9 @@ impl Replicas {
     /// compare-and-set, which cannot be recovered if that primary fails.
     pub(crate) fn primary_candidates(self) -> impl Iterator<Item = NodeId> {
         let alive = self.sort_by_preference(0..self.len()).filter(move |&index| self.has_live_contact(index));
-        let complete_owners = self.quorum_masks.old & self.live_owners() & !self.incomplete;
-        let in_both_rings = complete_owners & self.quorum_masks.new;
-        let preferred = if self.incomplete == 0 { u16::MAX } else { complete_owners };
+        let in_old_ring = self.complete_owners() & self.quorum_masks.old;
+        let in_both_rings = in_old_ring & self.quorum_masks.new;
+        let preferred = if self.incomplete == 0 { u16::MAX } else { in_old_ring };
         let select = |mask: u16| alive.clone().filter(move |&index| mask & bit(index) != 0);
         let order = select(in_both_rings).chain(select(preferred & !in_both_rings)).chain(select(!preferred));
         order.map(move |index| self.contact(index))
@@ -266,6 +266,11 @@ impl Replicas {
     /// The mask of the positions whose owner is alive and is the position's contact.
     pub(crate) fn live_owners(&self) -> u16 {
         self.all_positions() & !(self.absent | self.fallbacks)
+    }
+
+    /// Like [`live_owners`](Replicas::live_owners), without the owners that are rebuilding lost data.
+    pub(crate) fn complete_owners(&self) -> u16 {
+        self.live_owners() & !self.incomplete
     }
 
     /// The nodes at the positions in [`live_owners`](Replicas::live_owners).

@@ -59,12 +59,16 @@ impl Acceptors {
         let sufficient_acceptors = other_bits
             .filter(|replica_bit| majority.is_met_with(bit(local) | replica_bit))
             .fold(0, |mask, replica_bit| mask | replica_bit);
+        // A replica that is rebuilding lost data cannot accept a row. During a ring transition, it may be the
+        // only sufficient acceptor, while the other replicas together still form a majority.
+        let needs_other_acceptors = sufficient_acceptors & replicas.complete_owners() == 0
+            && majority.is_met_with(bit(local) | replicas.complete_owners());
         match () {
             () if majority.is_met_with(bit(local)) => {
                 Some(Acceptors { mask: 0, is_two_phase: false, is_primary_counted: true })
             }
             // The recovery of a one-phase CAS involves only local replicas.
-            () if sufficient_acceptors != 0 && !replicas.is_global() => {
+            () if sufficient_acceptors != 0 && !needs_other_acceptors && !replicas.is_global() => {
                 Some(Acceptors { mask: sufficient_acceptors, is_two_phase: false, is_primary_counted: true })
             }
             () if majority.is_met_with(bit(local) | other_replicas) => {

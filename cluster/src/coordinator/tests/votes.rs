@@ -12,7 +12,7 @@ use super::{Harness, QUORUM, counter, timeout, value, version};
 use crate::coordinator::Tag;
 use crate::coordinator::shell::LOG_CHUNK_BYTES;
 use crate::level::QuorumMode;
-use crate::message::{CasMode, Message, Reason};
+use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::ring::{Ring, RingMember};
@@ -366,4 +366,23 @@ fn the_primary_during_a_transition_is_a_replica_in_both_rings() {
     harness.rmw(&SET_NX, (QUORUM, QUORUM));
     assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { mode: CasMode::Store, .. })]));
     assert_eq!(harness.shell.log.len(), 1, "the vote is durable");
+}
+
+#[test]
+fn a_transition_uses_two_phases_if_the_only_acceptor_of_a_joint_quorum_is_restoring_lost_data() {
+    let mut harness = joint_harness([1, 2, 3]);
+    harness.core.set_incomplete(NodeId(2), true);
+    let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    harness.reply_with_storage_error(2);
+    for node in [3, 4] {
+        harness.reply(node, |message, request| {
+            assert!(matches!(message, Message::Cas { mode: CasMode::Prepare, .. }));
+            Message::CasPrepared { request, prepared_id: RequestId(node) }
+        });
+    }
+    harness.commit_batch();
+    for node in [3, 4] {
+        harness.reply(node, |_, request| Message::Applied { request });
+    }
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
 }
