@@ -4,6 +4,10 @@
 //! The key stays locked from the comparison until the row is committed. If the primary needs more than one
 //! other replica to accept the row, the CAS has two phases: this replica *prepares* the row (keeps it in
 //! memory, with the key locked), and stores it when the primary sends the decision to commit.
+//!
+//! A prepared row blocks every other writer of its key, so it must not wait for its deadline. The primary
+//! answers every prepared row with a decision, even if it considers this replica down. The replica drops the
+//! row as soon as that decision can no longer arrive: when the primary is unresponsive, or its link has closed.
 
 use bytes::Bytes;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, StringEncoding, UnixMillis, Version};
@@ -152,6 +156,25 @@ impl Coordinator {
             _ => {}
         }
     }
+
+    /// Abandons the two-phase CAS requests that arrived over `link`, which can no longer deliver their decisions.
+    pub(super) fn abandon_prepared_rows(&mut self, shell: &mut dyn Shell, now: Now, link: LinkId) {
+        for op in self.operations.ids() {
+            if let Some(AnyOperation::CasReplica(cas)) = self.operations.operation(op)
+                && cas.link == link
+                && cas.condition.mode == CasMode::Prepare
+            {
+                let peer_lost = Response { from: cas.primary, round: 0, body: ResponseBody::PeerLost };
+                self.drive(shell, now, op, |operation, cx| operation.on_response(cx, peer_lost));
+            }
+        }
+    }
+}
+
+/// Tells `acceptor` to drop the row that it has prepared as `prepared_id`. Unlike a request, this message is
+/// also sent to a peer that counts as down, which would otherwise keep the key locked after it has resumed.
+pub(super) fn abort_prepared_row(shell: &mut dyn Shell, acceptor: NodeId, prepared_id: RequestId) {
+    shell.send(acceptor, &Message::CasDecision { request: RequestId::NONE, prepared_id, is_commit: false });
 }
 
 /// Serves a [`Message::CancelCas`], and returns the reply.

@@ -15,7 +15,7 @@ use super::shell::{LinkId, Shell};
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::ring::Ring;
-use crate::time::MonoMicros;
+use crate::time::{MonoMicros, Now};
 
 /// The delay before an announcement that could not be sent is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -81,8 +81,10 @@ impl Coordinator {
         !self.env.config.transactions.has_intent_before(epoch)
     }
 
-    /// Reports that the inbound `link` has closed. Forgets its announced epoch and its uncommitted shipped writes.
-    pub fn link_closed(&mut self, link: LinkId) {
+    /// Reports that the inbound `link` has closed. Forgets its announced epoch, its uncommitted shipped writes,
+    /// and the rows that were prepared over it.
+    pub fn link_closed(&mut self, shell: &mut dyn Shell, now: Now, link: LinkId) {
+        self.abandon_prepared_rows(shell, now, link);
         self.gateway.on_link_closed(link);
         self.routing.announced_epochs.retain(|&(known_link, _)| known_link != link);
     }
@@ -152,7 +154,16 @@ impl Coordinator {
     }
 
     /// Rejects a request that was routed by an outdated ring.
-    pub(super) fn reject_fenced(&self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
+    pub(super) fn reject_fenced(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        link: LinkId,
+        message: &Message<'_>,
+    ) {
+        if matches!(message, Message::CasDecision { .. }) {
+            self.abandon_prepared_rows(shell, now, link);
+        }
         if let Some(request) = message.request_id().filter(|request| *request != RequestId::NONE) {
             shell.respond(link, &Message::Failed { request, reason: Reason::Declined });
         }

@@ -158,8 +158,7 @@ impl Coordinator {
             Message::CasPrepared { request, prepared_id }
                 if self.operations.get(OpId::of_request(request).0).is_none() =>
             {
-                shell.send(from, &Message::CasDecision { request, prepared_id, is_commit: false });
-                return;
+                return cas_replica::abort_prepared_row(shell, from, prepared_id);
             }
             Message::CasPrepared { request, prepared_id } => {
                 (request, ResponseBody::CasPrepared(prepared_id))
@@ -198,7 +197,9 @@ impl Coordinator {
             Message::Ship { request, bytes } => {
                 return self.serve_shipment(shell, now, from, (link, request), bytes);
             }
-            peer_request if self.is_fenced(link) => return self.reject_fenced(shell, link, &peer_request),
+            peer_request if self.is_fenced(link) => {
+                return self.reject_fenced(shell, now, link, &peer_request);
+            }
             peer_request => return self.serve(shell, now, from, link, peer_request),
         };
         self.deliver(shell, now, from, request, body);

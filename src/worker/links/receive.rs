@@ -122,7 +122,7 @@ async fn serve(
     worker.clients().link_closed(&worker, link_id);
     worker.step(|tick| {
         tick.shell.outboxes.remove_id(link_id);
-        tick.core.link_closed(link_id);
+        tick.core.link_closed(tick.shell, tick.now, link_id);
         if tick.shell.outboxes.expects_replies_on(&link) {
             // The outbound link is still open, but the replies expected on this link are lost. Report the
             // peer as down, so that the coordinator stops waiting for those replies, and then as up again.

@@ -296,7 +296,7 @@ impl World {
             Network::serving_worker(link, connection, self.plan.node_count),
         );
         let id = Network::link_id_of(link, connection);
-        self.nodes[peer].step(&mut self.env, worker, |core, _, _| core.link_closed(id));
+        self.nodes[peer].step(&mut self.env, worker, |core, shell, now| core.link_closed(shell, now, id));
     }
 
     /// Tries to connect `link` from its *owner* (the worker that sends requests on it) to its peer. Schedules

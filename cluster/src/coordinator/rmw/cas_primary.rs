@@ -25,6 +25,7 @@
 use gyre_storage::{Cell, Hlc, KeyRef, Record, Version};
 
 use super::{Context, Replicas, RmwOp, WriteRound};
+use crate::coordinator::cas_replica::abort_prepared_row;
 use crate::coordinator::cas_vote::Proposal;
 use crate::coordinator::operation::{Response, ResponseBody};
 use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
@@ -215,6 +216,10 @@ impl CasRound {
         let Some(index) = position.filter(|&index| self.asked_mask & bit(index) != 0) else { return };
         let has_no_conflict = self.conflict_mask & bit(index) == 0;
         match response.body {
+            // This may be a duplicate of a reply whose row has been aborted below.
+            ResponseBody::CasPrepared(prepared_id) if self.acceptance_quorum.has_failed(index) => {
+                abort_prepared_row(cx.shell, response.from, prepared_id);
+            }
             ResponseBody::CasPrepared(prepared_id) => {
                 self.prepared_acceptors.push((index, prepared_id));
                 if self.is_decided {
@@ -241,7 +246,9 @@ impl CasRound {
                 if matches!(response.body, ResponseBody::Failed(Reason::BlockedByIntent)) {
                     self.blocked_mask |= bit(index);
                 }
-                self.prepared_acceptors.retain(|(position, _)| *position != index);
+                for (_, prepared_id) in self.prepared_acceptors.extract_if(.., |(other, _)| *other == index) {
+                    abort_prepared_row(cx.shell, response.from, prepared_id);
+                }
             }
             _ => {}
         }
@@ -297,12 +304,13 @@ impl CasRound {
     /// has been decided. Otherwise the attempt is ending without a majority, and the decision is to abort.
     pub(super) fn send_decision(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
         for (index, prepared_id) in std::mem::take(&mut self.prepared_acceptors) {
-            let (request, is_commit) = (write.request(cx), self.is_decided);
-            let is_sent = cx.send(
-                write.replicas.contact(index),
-                &Message::CasDecision { request, prepared_id, is_commit },
-            );
-            if !is_sent {
+            let (acceptor, request) = (write.replicas.contact(index), write.request(cx));
+            if !self.is_decided {
+                abort_prepared_row(cx.shell, acceptor, prepared_id);
+            } else if !cx
+                .shell
+                .send(acceptor, &Message::CasDecision { request, prepared_id, is_commit: true })
+            {
                 self.acceptance_quorum.fail(index);
             }
         }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::{RmwOp, RmwPhase};
+use crate::coordinator::cas_replica::abort_prepared_row;
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Operation, Response, ResponseBody};
 use crate::coordinator::write::WriteRound;
-use crate::message::{Message, Reason, RequestId};
+use crate::message::Reason;
 
 impl Operation for RmwOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
@@ -34,10 +35,7 @@ impl Operation for RmwOp {
         {
             // The reply carries an earlier round number, so the replica has prepared the row of an attempt
             // that has already ended. Tell the replica to discard that row.
-            cx.send(
-                response.from,
-                &Message::CasDecision { request: RequestId::NONE, prepared_id, is_commit: false },
-            );
+            abort_prepared_row(cx.shell, response.from, prepared_id);
         }
         let is_current_local_reply = response.round == self.round && cx.is_self(response.from);
         if is_current_local_reply && self.log_writes.pending_count > 0 {

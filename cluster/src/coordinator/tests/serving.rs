@@ -2,6 +2,7 @@
 //! to it.
 
 use super::{Harness, LINK, REQUESTED_AT, WALL_CLOCK, value};
+use crate::coordinator::LinkId;
 use crate::coordinator::scan::PREFIX_END;
 use crate::level::Consistency;
 use crate::message::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange};
@@ -210,6 +211,29 @@ fn the_row_of_a_two_phase_cas_is_stored_only_after_the_decision_to_commit() {
         receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit: true });
         assert_eq!(harness.responses()[1..], [if is_commit { APPLIED } else { CONFLICT }]);
     }
+}
+
+/// The loss of the outbound link to the primary may be reported before the request is read from the inbound one.
+#[test]
+fn a_prepared_row_releases_its_lock_when_its_link_closes() {
+    let mut harness = Harness::new();
+    harness.disconnect(2);
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Prepare);
+    harness.core.link_closed(&mut harness.shell, harness.now, LinkId(LINK.0 + 1));
+    assert_eq!(harness.shell.locks.len(), 1);
+    harness.core.link_closed(&mut harness.shell, harness.now, LINK);
+    assert!(harness.shell.locks.is_empty() && harness.shell.row_batch.is_empty());
+}
+
+#[test]
+fn a_prepared_row_releases_its_lock_when_the_fence_rejects_its_decision() {
+    let mut harness = Harness::new();
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Prepare);
+    let [Message::CasPrepared { prepared_id, .. }] = harness.responses()[..] else { panic!("not prepared") };
+    harness.core.resume_at_epoch(2);
+    receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit: true });
+    assert_eq!(harness.responses()[1..], [Message::Failed { request: REQUEST, reason: Reason::Declined }]);
+    assert!(harness.shell.locks.is_empty() && harness.shell.row_batch.is_empty());
 }
 
 #[test]

@@ -386,3 +386,62 @@ fn a_transition_uses_two_phases_if_the_only_acceptor_of_a_joint_quorum_is_restor
     }
     assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
 }
+
+/// Starts a `SET NX` that nodes 3 and 4 must both prepare, because node 2 is down.
+fn two_phase_harness() -> Harness {
+    let mut harness = joint_harness([1, 2, 3]);
+    harness.disconnect(2);
+    harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    harness
+}
+
+fn reply_as_prepared(harness: &mut Harness, node: u64) {
+    harness.reply(node, |_, request| Message::CasPrepared { request, prepared_id: RequestId(node) });
+}
+
+/// The decision that was sent to `node` for the row that it has prepared: `true` to commit, `false` to abort.
+fn decision_for(harness: &Harness, node: u64) -> Option<bool> {
+    harness.pending_requests(node).iter().find_map(|(_, message)| match *message {
+        Message::CasDecision { prepared_id, is_commit, .. } if prepared_id == RequestId(node) => {
+            Some(is_commit)
+        }
+        _ => None,
+    })
+}
+
+/// Without a decision, the acceptor would keep the key locked for the whole request timeout.
+#[test]
+fn an_acceptor_that_counts_as_down_receives_the_decision_for_its_prepared_row() {
+    for is_commit in [true, false] {
+        let mut harness = two_phase_harness();
+        reply_as_prepared(&mut harness, 3);
+        harness.core.suspect(NodeId(3));
+        if is_commit {
+            reply_as_prepared(&mut harness, 4)
+        } else {
+            reply_with_conflict(&mut harness, 4)
+        }
+        assert_eq!(decision_for(&harness, 3), Some(is_commit));
+    }
+}
+
+#[test]
+fn a_row_is_aborted_on_an_acceptor_for_which_the_primary_stops_waiting() {
+    let mut harness = two_phase_harness();
+    reply_as_prepared(&mut harness, 3);
+    // The server reports the loss of the link that carries the replies in this way.
+    harness.core.peer_down(&mut harness.shell, harness.now, NodeId(3));
+    harness.core.peer_up(&mut harness.shell, NodeId(3));
+    assert_eq!(decision_for(&harness, 3), Some(false));
+}
+
+#[test]
+fn a_row_that_is_prepared_after_its_attempt_has_ended_is_aborted() {
+    let mut harness = two_phase_harness();
+    harness.core.peer_down(&mut harness.shell, harness.now, NodeId(3));
+    harness.core.peer_up(&mut harness.shell, NodeId(3));
+    reply_with_conflict(&mut harness, 4);
+    harness.core.suspect(NodeId(3));
+    reply_as_prepared(&mut harness, 3);
+    assert_eq!(decision_for(&harness, 3), Some(false));
+}
