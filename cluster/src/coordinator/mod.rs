@@ -197,6 +197,9 @@ impl Coordinator {
             Message::Ship { request, bytes } => {
                 return self.serve_shipment(shell, now, from, (link, request), bytes);
             }
+            // This is also a replica's reply to a former primary, and may then arrive on an outbound link, on
+            // which no epoch is announced. Without it, the former primary would retry until its deadline.
+            Message::Failover { .. } => return self.serve(shell, now, from, link, message),
             peer_request if self.is_fenced(link) => {
                 return self.reject_fenced(shell, now, link, &peer_request);
             }

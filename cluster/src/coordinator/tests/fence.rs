@@ -91,3 +91,13 @@ fn an_rmw_routed_by_the_old_ring_is_served_until_the_fence_is_set() {
     let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::Declined };
     assert_eq!(harness.responses()[earlier_reply_count..], [rejection]);
 }
+
+/// A replica may send this reply on the link that carried the request, which has no announced epoch.
+#[test]
+fn a_former_primary_learns_of_a_failover_despite_the_fence() {
+    let mut harness = Harness::new();
+    harness.core.resume_at_epoch(2);
+    let failover = Message::Failover { key_hash: 7, requested_at: REQUESTED_AT };
+    harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, failover);
+    assert!(harness.shell.has_recorded_failover(7, REQUESTED_AT));
+}
