@@ -44,8 +44,6 @@ impl Coordinator {
         mut condition: CasCondition,
         row: &Row<'_>,
     ) {
-        let replicas = self.env.global_ring.replicas(row.key.slot());
-        let primary_index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
         let is_two_phase = condition.mode == CasMode::Prepare;
         // A primary that resends a CAS has already released its own lock on the key, so waiting for the lock
         // here cannot cause a deadlock.
@@ -54,7 +52,7 @@ impl Coordinator {
         } else {
             WaitPolicy::BehindLowerPriority
         };
-        let lock_request = LockRequest::for_rmw(primary, primary_index, wait_policy);
+        let lock_request = LockRequest::for_rmw(primary, condition.primary_index, wait_policy);
         let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
         let lock_result = if self.overload_error().is_some() {
             LockResult::Rejected
@@ -223,6 +221,7 @@ pub(super) struct CasCondition {
     /// The expected digest: that of the record from which the primary computed the row.
     expected_digest: u64,
     mode: CasMode,
+    primary_index: u8,
     quorum_mode: QuorumMode,
     /// Whether the row is newer than every RMW of the key that this node has abandoned without knowing its
     /// outcome (an [in-doubt](Shell::record_unknown_outcome) RMW). If the row is not newer, the CAS fails and the
@@ -232,12 +231,13 @@ pub(super) struct CasCondition {
 
 impl CasCondition {
     pub(super) fn new(proposal: Proposal<'_>, mode: CasMode) -> CasCondition {
-        let Proposal { row, requested_at, expected_digest, quorum_mode } = proposal;
+        let Proposal { row, requested_at, expected_digest, primary_index, quorum_mode } = proposal;
         CasCondition {
             version: row.version,
             mode,
             requested_at,
             expected_digest,
+            primary_index,
             quorum_mode,
             is_newer_than_in_doubt_rmws: false,
         }

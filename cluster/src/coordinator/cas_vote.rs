@@ -36,6 +36,7 @@ pub(super) struct Proposal<'a> {
     pub(super) row: Row<'a>,
     pub(super) requested_at: Hlc,
     pub(super) expected_digest: u64,
+    pub(super) primary_index: u8,
     pub(super) quorum_mode: QuorumMode,
 }
 
@@ -45,14 +46,14 @@ impl<'a> Proposal<'a> {
     pub(super) const NO_FAILOVER: Hlc = Hlc(u64::MAX);
 
     pub(super) fn message(self, request: RequestId, mode: CasMode) -> Message<'a> {
-        let Proposal { row, requested_at, expected_digest, quorum_mode } = self;
-        Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row }
+        let Proposal { row, requested_at, expected_digest, primary_index, quorum_mode } = self;
+        Message::Cas { request, requested_at, expected_digest, mode, primary_index, quorum_mode, row }
     }
 
     fn decode(bytes: &'a [u8]) -> Result<Proposal<'a>, Malformed> {
         match Message::decode(bytes) {
-            Ok(Message::Cas { requested_at, expected_digest, quorum_mode, row, .. }) => {
-                Ok(Proposal { row, requested_at, expected_digest, quorum_mode })
+            Ok(Message::Cas { requested_at, expected_digest, primary_index, quorum_mode, row, .. }) => {
+                Ok(Proposal { row, requested_at, expected_digest, primary_index, quorum_mode })
             }
             _ => Err(Malformed),
         }

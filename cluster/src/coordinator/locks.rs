@@ -23,9 +23,10 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// The request of a single-key RMW whose `primary` is at `index` in the key's preference list.
-    pub(crate) fn for_rmw(primary: NodeId, index: usize, wait_policy: WaitPolicy) -> LockRequest {
-        let index = u64::try_from(index).unwrap_or(u64::MAX).min(PREFERENCE_LIST_LEN_MAX as u64);
+    /// The request of a single-key RMW whose `primary` is at `index` in the key's preference list. An RMW
+    /// must use the same `index` on every node, or two primaries could each wait for the other.
+    pub(crate) fn for_rmw(primary: NodeId, index: u8, wait_policy: WaitPolicy) -> LockRequest {
+        let index = u64::from(index).min(PREFERENCE_LIST_LEN_MAX as u64);
         let rank = Version { hlc: Hlc(u64::MAX - PREFERENCE_LIST_LEN_MAX as u64 + index), node: primary.0 };
         LockRequest { rank, wait_policy }
     }
@@ -169,6 +170,6 @@ mod tests {
     fn transactions_have_priority_over_rmws_and_rmws_are_ordered_by_the_index_of_their_primary() {
         let rank = |node, index| LockRequest::for_rmw(NodeId(node), index, WaitPolicy::BehindAny).rank;
         assert!(Version { hlc: Hlc::from_millis(1 << 44), node: 9 } < rank(3, 0));
-        assert!(rank(3, 0) < rank(2, 1) && rank(3, PREFERENCE_LIST_LEN_MAX) == rank(3, usize::MAX));
+        assert!(rank(3, 0) < rank(2, 1) && rank(3, PREFERENCE_LIST_LEN_MAX as u8) == rank(3, u8::MAX));
     }
 }

@@ -123,6 +123,9 @@ pub(crate) struct RmwOp {
     /// A sequence number that is part of the IDs of the current phase's requests. It distinguishes the
     /// replies to those requests from late replies to an earlier phase.
     round: u8,
+    /// This node's index in the key's preference list when the operation started. It determines the operation's
+    /// [rank](super::locks::LockRequest::rank) on every replica.
+    primary_index: u8,
     /// Whether the operation holds the key's lock.
     is_locked: bool,
     /// This node's vote for the row of `cas`, from the moment that it may be in the log.
@@ -170,6 +173,7 @@ impl RmwOp {
             newest_read_version: None,
             cas: None,
             round: 0,
+            primary_index: 0,
             is_locked: false,
             vote: None,
             log_writes: LogWrites::default(),

@@ -43,9 +43,19 @@ impl Coordinator {
                 shell.apply(completion(request, reply_kind), &row);
                 store_hints(shell, self.env.config.node, &row, hints);
             }
-            Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row } => {
-                let condition =
-                    CasCondition::new(Proposal { row, requested_at, expected_digest, quorum_mode }, mode);
+            Message::Cas {
+                request,
+                requested_at,
+                expected_digest,
+                mode,
+                primary_index,
+                quorum_mode,
+                row,
+            } => {
+                let condition = CasCondition::new(
+                    Proposal { row, requested_at, expected_digest, primary_index, quorum_mode },
+                    mode,
+                );
                 self.serve_cas(shell, now, from, (link, request), condition, &row);
             }
             Message::CancelCas { request, ballot, key } => {

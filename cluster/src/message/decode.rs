@@ -85,8 +85,9 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
         kind::SUPERSEDED => Message::Superseded { request: read_request(reader)?, by_rmw: reader.bool()? },
         kind::CAS => {
             let (request, requested_at) = (read_request(reader)?, Hlc(reader.u64()?));
-            let expected_digest = reader.u64()?;
-            let mode = match reader.u8()? {
+            let (expected_digest, index_and_mode) = (reader.u64()?, reader.u8()?);
+            let primary_index = index_and_mode >> 4;
+            let mode = match index_and_mode & 0xf {
                 0 => CasMode::Store,
                 1 => CasMode::Prepare,
                 2 => CasMode::Repeat { ballot: Hlc(reader.u64()?) },
@@ -94,9 +95,15 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
             };
             let quorum_mode = if reader.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
             match read_row(reader)? {
-                (row, HintTargets::NONE) => {
-                    Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row }
-                }
+                (row, HintTargets::NONE) => Message::Cas {
+                    request,
+                    requested_at,
+                    expected_digest,
+                    mode,
+                    primary_index,
+                    quorum_mode,
+                    row,
+                },
                 _ => return Err(DecodeError::Malformed),
             }
         }

@@ -23,15 +23,26 @@ impl Message<'_> {
                 put_header(out, kind::SUPERSEDED, *request);
                 out.push(u8::from(*by_rmw));
             }
-            Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row } => {
+            Message::Cas {
+                request,
+                requested_at,
+                expected_digest,
+                mode,
+                primary_index,
+                quorum_mode,
+                row,
+            } => {
                 put_header(out, kind::CAS, *request);
                 put_u64(out, requested_at.0);
                 put_u64(out, *expected_digest);
+                // One byte holds the primary's index in its high four bits, and the mode in its low four bits.
+                debug_assert!(*primary_index < 16);
+                let index_bits = primary_index << 4;
                 match mode {
-                    CasMode::Store => out.push(0),
-                    CasMode::Prepare => out.push(1),
+                    CasMode::Store => out.push(index_bits),
+                    CasMode::Prepare => out.push(index_bits | 1),
                     CasMode::Repeat { ballot } => {
-                        out.push(2);
+                        out.push(index_bits | 2);
                         put_u64(out, ballot.0);
                     }
                 }

@@ -283,6 +283,11 @@ pub enum Message<'a> {
         /// The digest of the record from which the row was computed.
         expected_digest: u64,
         mode: CasMode,
+        /// The primary's index in the key's preference list, at most [`PREFERENCE_LIST_LEN_MAX`]. It ranks the
+        /// RMW's lock requests. Nodes may use different rings, so the replica must not derive it from its own.
+        ///
+        /// [`PREFERENCE_LIST_LEN_MAX`]: crate::ring::PREFERENCE_LIST_LEN_MAX
+        primary_index: u8,
         quorum_mode: QuorumMode,
         row: Row<'a>,
     },

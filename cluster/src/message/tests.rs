@@ -143,6 +143,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
                 requested_at,
                 expected_digest: *number,
                 mode,
+                primary_index: u8::try_from(*id % 13).unwrap(),
                 quorum_mode: QuorumMode::Strict,
                 row,
             }

@@ -113,9 +113,10 @@ pub(super) struct CasRound {
     dependencies: Dependencies,
     version: Version,
     pub(super) reply: RmwReply,
-    /// This field and the next two are sent in [`Message::Cas`], which describes them.
+    /// This field and the next three are sent in [`Message::Cas`], which describes them.
     requested_at: Hlc,
     expected_digest: u64,
+    primary_index: u8,
     quorum_mode: QuorumMode,
     /// The counter from which the row was computed, if the row is an increment that all replicas must store.
     previous_counter: Option<Record>,
@@ -174,6 +175,7 @@ impl CasRound {
             reply,
             requested_at: rmw.earliest_requested_at().unwrap_or(Proposal::NO_FAILOVER),
             expected_digest: record.digest(),
+            primary_index: rmw.primary_index,
             quorum_mode: levels.quorum_mode,
             previous_counter,
             asked_mask: 0,
@@ -192,8 +194,14 @@ impl CasRound {
     }
 
     pub(super) fn proposal<'a>(&'a self, key: KeyRef<'a>) -> Proposal<'a> {
-        let CasRound { requested_at, expected_digest, quorum_mode, .. } = *self;
-        Proposal { row: self.row.to_row(key, self.version), requested_at, expected_digest, quorum_mode }
+        let CasRound { requested_at, expected_digest, primary_index, quorum_mode, .. } = *self;
+        Proposal {
+            row: self.row.to_row(key, self.version),
+            requested_at,
+            expected_digest,
+            primary_index,
+            quorum_mode,
+        }
     }
 
     /// Sends the row to the acceptors. `write` tracks the acknowledgments that the client's consistency level

@@ -19,6 +19,9 @@ impl Operation for RmwOp {
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         (self.started_at, self.read_started_at) = (cx.now.mono, cx.now.mono);
+        let preference_list = cx.env.global_ring.replicas(cx.key.slot());
+        let index = preference_list.iter().take_while(|&&replica| !cx.is_self(replica)).count();
+        self.primary_index = u8::try_from(index).expect("a preference list is short");
         let action = self.lock(cx);
         self.finalize(cx, action)
     }

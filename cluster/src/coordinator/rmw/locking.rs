@@ -33,24 +33,15 @@ const fn increment_queue_lock_id(key_hash: u64) -> u64 {
 }
 
 impl RmwOp {
-    fn lock_request(&self, cx: &Context<'_>) -> LockRequest {
-        let node = cx.env.config.node;
-        let index = if cx.env.has_datacenters() {
-            // Acceptors compute the same rank without knowing the scope of the RMW.
-            cx.env.global_ring.replicas(cx.key.slot()).iter().take_while(|replica| **replica != node).count()
-        } else {
-            self.replicas.index_of(node).unwrap_or(self.replicas.len())
-        };
-        LockRequest::for_rmw(node, index, WaitPolicy::BehindAny)
-    }
-
     /// Acquires the key's lock, then continues with the RMW. Other RMWs may
     /// [join](super::group) this one in a group commit while it waits. An increment opens its group to new
     /// members only when it enters the queue of increments. It does not reopen the group when it reaches the
     /// front, because an increment that joined then would overtake the increments that are still queued.
     pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         assert!(!self.is_locked, "the operation already holds the key's lock");
-        let (key_hash, lock_request) = (cx.key.hash64(), self.lock_request(cx));
+        let lock_request =
+            LockRequest::for_rmw(cx.env.config.node, self.primary_index, WaitPolicy::BehindAny);
+        let key_hash = cx.key.hash64();
         if self.is_queue_head {
             self.phase = RmwPhase::Locking;
             let is_acquired = cx.shell.lock(key_hash, cx.op, lock_request) == LockResult::Acquired;

@@ -75,8 +75,15 @@ impl Harness {
         let row = Row { key, cell: Cell::Register, version: version(hlc.0), expiry: None, body };
         let (request, quorum_mode) = (PEER_REQUEST_ID, QuorumMode::Strict);
         let expected_digest = self.shell.record.as_ref().unwrap().digest();
-        let cas =
-            Message::Cas { request, requested_at: Hlc(u64::MAX), expected_digest, mode, quorum_mode, row };
+        let cas = Message::Cas {
+            request,
+            requested_at: Hlc(u64::MAX),
+            expected_digest,
+            mode,
+            primary_index: 0,
+            quorum_mode,
+            row,
+        };
         self.receive_from(2, cas);
         self.commit_batch();
         matches!(self.responses().pop().unwrap(), Message::Applied { .. })

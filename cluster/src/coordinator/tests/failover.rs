@@ -233,6 +233,7 @@ fn a_replica_rejects_the_cas_of_a_fenced_primary() {
                 requested_at,
                 expected_digest,
                 mode: CasMode::Store,
+                primary_index: 0,
                 quorum_mode: crate::level::QuorumMode::Strict,
                 row,
             },

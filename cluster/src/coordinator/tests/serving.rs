@@ -133,6 +133,13 @@ fn replies_to_unknown_requests_are_ignored() {
 
 /// Delivers a compare-and-set (CAS) from node 2, for a row that node 2 has computed from `record`.
 fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
+    let replicas = harness.core.env.ring.replicas(KeyRef::new(0, harness.key.as_bytes()).slot());
+    let index = replicas.iter().position(|&replica| replica == NodeId(2)).unwrap();
+    receive_cas_from_index(harness, record, mode, u8::try_from(index).unwrap());
+}
+
+/// Like `receive_cas`, if node 2 has `primary_index` in the preference list of its own ring.
+fn receive_cas_from_index(harness: &mut Harness, record: &Record, mode: CasMode, primary_index: u8) {
     let key_name = harness.key.clone();
     let row = Row { key: KeyRef::new(0, key_name.as_bytes()), ..row(WALL_CLOCK.0 << 16) };
     let (request, requested_at, expected_digest) = (REQUEST, row.version.hlc, record.digest());
@@ -143,6 +150,7 @@ fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
             requested_at,
             expected_digest,
             mode,
+            primary_index,
             quorum_mode: crate::level::QuorumMode::Strict,
             row,
         },
@@ -179,6 +187,7 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
             requested_at: next_row.version.hlc,
             expected_digest: current_record.digest(),
             mode: CasMode::Store,
+            primary_index: 0,
             quorum_mode: crate::level::QuorumMode::Strict,
             row: next_row,
         },
@@ -253,6 +262,16 @@ fn competing_primaries_do_not_deadlock() {
             "the CAS waits only if node 2 is first in the preference list"
         );
     }
+}
+
+/// Each node's ring lists the other node first. If each waited for the other, both RMWs would time out.
+#[test]
+fn competing_primaries_do_not_deadlock_if_their_rings_differ() {
+    let mut harness = Harness::with_nodes(3, |replicas| replicas == [2, 1, 3].map(NodeId));
+    harness.receive_forwarded_rmw(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
+    assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { primary_index: 1, .. })]));
+    receive_cas_from_index(&mut harness, &Record::ABSENT, CasMode::Store, 1);
+    assert_eq!(harness.responses(), [CONFLICT], "the lower node ID wins the tie");
 }
 
 /// A primary repeats a CAS with `CasMode::Repeat` if the outcome of the first attempt is unknown. An
