@@ -26,6 +26,10 @@ impl World {
         if self.are_faults_stopped {
             return;
         }
+        if self.plan.has_one_fault_at_a_time() {
+            self.request_single_node_change();
+            return self.schedule_fault(SECOND, FaultEvent::RingChange);
+        }
         let (node, member) =
             (self.env.random.index(self.plan.node_count), self.env.random.index(self.plan.node_count));
         let (choice, vnodes) = (self.env.random.below(10), self.env.random.within(4..16) as u32);
@@ -40,6 +44,34 @@ impl World {
         });
         let gap = self.env.random.within(REQUEST_INTERVAL);
         self.schedule_fault(gap, FaultEvent::RingChange);
+    }
+
+    /// Requests that one node joins, leaves or changes its number of vnodes, unless a change is pending. The
+    /// next transition then replaces at most one replica of each key.
+    fn request_single_node_change(&mut self) {
+        let topologies = self.nodes.iter().map(|node| Some(&node.process.as_ref()?.topology));
+        // A node that is down may be the only one that knows of a pending change.
+        let Some(topologies) = topologies.collect::<Option<Vec<&Topology>>>() else { return };
+        let plans = topologies.iter().map(|topology| &topology.plan);
+        let plan = plans.max_by_key(|plan| plan.epoch).expect("the cluster has nodes");
+        let owners = &plan.layout.owners;
+        let owner_indices = Vec::from_iter(owners.keys().map(|id| self.env.node_indices[id]));
+        let is_stable = |&index: &usize| {
+            topologies[index].plan == *plan && topologies[index].desired_layout().is_same_ring(&plan.layout)
+        };
+        if plan.transition.is_some() || !owner_indices.iter().all(is_stable) {
+            return;
+        }
+        let member = node_id(self.env.random.index(self.plan.node_count));
+        let directive = if owners.contains_key(&member) && owners.len() > self.plan.replication_factor {
+            Directive::Leave { is_dead: false }
+        } else {
+            Directive::OwnShare { rack: None, vnodes: self.env.random.within(4..16) as u32 }
+        };
+        let node = self.env.random.pick(&owner_indices);
+        self.request_ring_change(node, |topology, version| {
+            topology.set_directive(member, version, directive);
+        });
     }
 
     /// Applies `change` to the topology of `node`, if that node's process is up. `change` also receives a

@@ -84,8 +84,9 @@ pub(crate) struct TransactionWorkload {
 
 impl TransactionWorkload {
     pub(crate) fn new(plan: &RunPlan) -> TransactionWorkload {
-        let has_two_phase_cas = plan.replication_factor.min(plan.node_count) > 3 || plan.has_ring_changes;
-        TransactionWorkload { checker: TransactionChecker::new(has_two_phase_cas), ..Default::default() }
+        let may_lose_votes = plan.replication_factor.min(plan.node_count) > 3
+            || plan.has_ring_changes && !plan.has_one_fault_at_a_time();
+        TransactionWorkload { checker: TransactionChecker::new(may_lose_votes), ..Default::default() }
     }
 
     /// Finds the step that runs `transaction`, unless its request has ended. The match is unique, because a

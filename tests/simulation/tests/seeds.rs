@@ -135,6 +135,17 @@ fn transactions_are_atomic_under_any_fault() {
     assert!(report.remote_key_calls > 100 && report.applied_chunks > 100, "{report}");
 }
 
+/// In these seeds, ring transitions follow each other while one node at a time is killed or paused. Such runs
+/// check the latency bound and the order of the jobs.
+#[test]
+fn a_single_fault_during_a_ring_transition_neither_stalls_nor_reorders_commands() {
+    let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
+    for seed in [168, 454, 2_688] {
+        let report = expect_pass(run_seed(seed, options), options);
+        assert!(report.ring_decisions >= 6 && report.faults_injected >= 4, "{report}");
+    }
+}
+
 #[test]
 #[ignore = "long: make nightly"]
 fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition() {

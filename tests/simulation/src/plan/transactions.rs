@@ -26,6 +26,11 @@ impl RunPlan {
             && self.transactions.is_some_and(allows)
     }
 
+    /// Whether at most one node is faulty at a time, and each ring transition concerns a single node.
+    pub(crate) fn has_one_fault_at_a_time(&self) -> bool {
+        self.transactions.is_some_and(|settings| settings.has_latency_bound)
+    }
+
     /// The plan of a run with transactions. Half of these runs combine many faults with STRICT quorums.
     pub(crate) fn for_transactions(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
@@ -54,27 +59,21 @@ impl RunPlan {
             ..plan
         };
         match random.below(100) {
-            // The network is good. Nodes are killed or paused, but each recovers before the next one fails.
             0..30 => RunPlan {
                 transactions: settings(random.pick(&[QuorumMode::Strict, QuorumMode::Sloppy]), true),
-                faults: faults(&mut random, &[FaultKind::Kills, FaultKind::Pauses]),
-                fault_interval: 7 * SECOND..8 * SECOND,
-                fault_duration: 50 * MS..3 * SECOND,
-                network_conditions: NetworkConditions { loss_per_mille: 0, ..good_network() },
-                slow_commits_per_mille: 0,
-                ..plan
+                ..plan.with_one_fault_at_a_time(&mut random)
             },
-            30..40 if node_count > 3 => RunPlan {
-                transactions: settings(QuorumMode::Strict, false),
-                initial_owner_count: random.within(3..node_count as u64 + 1) as usize,
-                has_ring_changes: true,
-                replication_factor: 3,
-                repair_interval: Some(10 * SECOND),
-                duration: 3 * plan.duration,
-                think_time_max: 3 * plan.think_time_max,
-                faults: faults(&mut random, &RING_CHANGE_FAULTS),
-                ..plan
+            30..34 if node_count > 3 => RunPlan {
+                transactions: settings(QuorumMode::Strict, true),
+                initial_owner_count: node_count,
+                fault_interval: 5 * SECOND..6 * SECOND,
+                ..plan.with_ring_changes(&mut random).with_one_fault_at_a_time(&mut random)
             },
+            34..40 if node_count > 3 => {
+                let plan = plan.with_ring_changes(&mut random);
+                let faults = faults(&mut random, &RING_CHANGE_FAULTS);
+                RunPlan { transactions: settings(QuorumMode::Strict, false), faults, ..plan }
+            }
             40..55 if node_count > 3 => RunPlan {
                 transactions: settings(QuorumMode::Strict, false),
                 replication_factor: 3,
@@ -109,6 +108,31 @@ impl RunPlan {
                     ..plan
                 }
             }
+        }
+    }
+
+    /// The network is good. Nodes are killed or paused, but each recovers before the next one fails.
+    fn with_one_fault_at_a_time(self, random: &mut Random) -> RunPlan {
+        RunPlan {
+            faults: faults(random, &[FaultKind::Kills, FaultKind::Pauses]),
+            fault_interval: 7 * SECOND..8 * SECOND,
+            fault_duration: 50 * MS..3 * SECOND,
+            network_conditions: NetworkConditions { loss_per_mille: 0, ..good_network() },
+            slow_commits_per_mille: 0,
+            ..self
+        }
+    }
+
+    /// Nodes join and leave. The run is longer, so that it spans several ring transitions.
+    fn with_ring_changes(self, random: &mut Random) -> RunPlan {
+        RunPlan {
+            initial_owner_count: random.within(3..self.node_count as u64 + 1) as usize,
+            has_ring_changes: true,
+            replication_factor: 3,
+            repair_interval: Some(10 * SECOND),
+            duration: 3 * self.duration,
+            think_time_max: 3 * self.think_time_max,
+            ..self
         }
     }
 }

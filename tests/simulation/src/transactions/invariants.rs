@@ -93,9 +93,9 @@ pub(crate) struct TransactionChecker {
     moved_jobs: BTreeSet<(u64, usize)>,
     /// The longest sequence of jobs that a read has returned, from the oldest to the newest.
     job_order: Vec<u64>,
-    /// Whether a compare-and-set may need two phases. Its votes are then not durable, so a plain command with
-    /// an unknown outcome may take effect out of order (`docs/consistency.md`).
-    has_two_phase_cas: bool,
+    /// Whether a fault may interrupt a two-phase compare-and-set. Its votes are not durable, so a plain command
+    /// with an unknown outcome may then take effect out of order (`docs/consistency.md`).
+    may_lose_votes: bool,
     /// For each operation that returned a sequence value: when it ended, the value, and whether it issued the
     /// value by an increment (`true`) or only read it (`false`).
     sequence_values: Vec<(Micros, i64, bool)>,
@@ -122,8 +122,8 @@ impl IdSet {
 }
 
 impl TransactionChecker {
-    pub(super) fn new(has_two_phase_cas: bool) -> TransactionChecker {
-        TransactionChecker { has_two_phase_cas, ..TransactionChecker::default() }
+    pub(super) fn new(may_lose_votes: bool) -> TransactionChecker {
+        TransactionChecker { may_lose_votes, ..TransactionChecker::default() }
     }
 
     pub(super) fn job_count(&self) -> usize {
@@ -263,7 +263,7 @@ impl TransactionChecker {
         // If the outcome of a two-phase `INCR` is unknown, a read may observe that increment although a later
         // command does not. In that case, compare `number` only with the values that increments issued, and
         // ignore the values that reads returned.
-        has_unknown_outcome &= self.has_two_phase_cas;
+        has_unknown_outcome &= self.may_lose_votes;
         let earlier_values = self
             .sequence_values
             .iter()
@@ -301,7 +301,7 @@ impl TransactionChecker {
             return Ok(());
         }
         self.check_jobs(observed, period.0)?;
-        if self.has_two_phase_cas { Ok(()) } else { self.check_job_order(observed) }
+        if self.may_lose_votes { Ok(()) } else { self.check_job_order(observed) }
     }
 
     /// Checks that of any two reads of the lists, one has returned a prefix of the other's jobs.
