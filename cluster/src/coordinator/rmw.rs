@@ -314,13 +314,6 @@ impl RmwOp {
         self.advance(cx)
     }
 
-    /// Whether the operating system has suspended this worker for so long that a forwarding node has stopped
-    /// waiting for its reply. This covers the forwarders of all RMWs in the group commit.
-    fn has_forwarder_timed_out(&self, cx: &Context<'_>) -> bool {
-        self.forwarders().any(|forwarder| cx.env.timers.has_expired(forwarder.deadline, cx.now))
-            && cx.env.has_paused_since(self.started_at, cx.now.mono)
-    }
-
     /// Fails the operation before it has had any effect.
     fn fail_as_unavailable(&self) -> Action {
         Action::fail(Failure::Unavailable { needed: self.write_quorum().needed(), alive: 0 })

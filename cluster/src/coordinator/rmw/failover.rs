@@ -49,6 +49,13 @@ impl RmwOp {
         self.forwarder.into_iter().chain(self.group.forwarders())
     }
 
+    /// Whether the operating system has suspended this worker for so long that a forwarding node has stopped
+    /// waiting for its reply. This covers the forwarders of all RMWs in the group commit.
+    pub(super) fn has_forwarder_timed_out(&self, cx: &Context<'_>) -> bool {
+        self.forwarders().any(|forwarder| cx.env.timers.has_expired(forwarder.deadline, cx.now))
+            && cx.env.has_paused_since(self.started_at, cx.now.mono)
+    }
+
     /// Whether a forwarding node has become unreachable. A stall of this worker's link to that node does not
     /// count while the request is recent, because the request shows that the node's own link works.
     pub(super) fn has_lost_forwarder(&self, cx: &Context<'_>) -> bool {
