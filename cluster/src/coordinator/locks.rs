@@ -170,6 +170,7 @@ mod tests {
     fn transactions_have_priority_over_rmws_and_rmws_are_ordered_by_the_index_of_their_primary() {
         let rank = |node, index| LockRequest::for_rmw(NodeId(node), index, WaitPolicy::BehindAny).rank;
         assert!(Version { hlc: Hlc::from_millis(1 << 44), node: 9 } < rank(3, 0));
-        assert!(rank(3, 0) < rank(2, 1) && rank(3, PREFERENCE_LIST_LEN_MAX as u8) == rank(3, u8::MAX));
+        let index_max = u8::try_from(PREFERENCE_LIST_LEN_MAX).unwrap();
+        assert!(rank(3, 0) < rank(2, 1) && rank(3, index_max) == rank(3, u8::MAX));
     }
 }

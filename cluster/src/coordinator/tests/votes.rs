@@ -417,9 +417,9 @@ fn an_acceptor_that_counts_as_down_receives_the_decision_for_its_prepared_row() 
         reply_as_prepared(&mut harness, 3);
         harness.core.suspect(NodeId(3));
         if is_commit {
-            reply_as_prepared(&mut harness, 4)
+            reply_as_prepared(&mut harness, 4);
         } else {
-            reply_with_conflict(&mut harness, 4)
+            reply_with_conflict(&mut harness, 4);
         }
         assert_eq!(decision_for(&harness, 3), Some(is_commit));
     }
