@@ -43,7 +43,7 @@ impl Connections {
     /// Processes the requests in `connection`'s read buffer.
     fn process_requests(&self, worker: &Rc<Worker>, connection: &Connection) {
         worker.step(|tick| self.process_requests_in_tick(tick, connection));
-        worker.end_tick_if_rmw_limit_reached();
+        worker.dispatch_accumulated_work();
     }
 
     /// Like [`Connections::process_requests`], for a caller that already has a [`Tick`], which gives

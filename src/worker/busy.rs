@@ -23,7 +23,7 @@ use gyre_cluster::message::Message;
 use gyre_storage::Store;
 
 use crate::worker::Worker;
-use crate::worker::disk::blocking;
+use crate::worker::disk::join;
 
 /// A busy worker is reported after one to two of these intervals, before its peers would skip it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(80);
@@ -40,21 +40,24 @@ pub(super) fn disk_thread_name(index: usize) -> String {
     format!("gyre-disk-{index}")
 }
 
-/// Runs the `read` of a request on a disk thread. The watchdog monitors the read if it takes long.
+/// Starts the `read` of a request on a disk thread, before the returned future is polled. The watchdog monitors the read if it takes long.
 ///
 /// It would not be enough to extend the deadline of that request. Other operations wait for it indirectly: at
 /// the node that forwarded the command, or in the queue of the key's lock.
-pub async fn monitored_read<T: Send + 'static>(
+pub fn monitored_read<T: Send + 'static, F: FnOnce(&Store) -> T + Send + 'static>(
     worker: &Worker,
-    read: impl FnOnce(&Store) -> T + Send + 'static,
-) -> T {
-    let store = Arc::clone(&worker.node().store);
-    let mut read = pin!(blocking(move || read(&store)));
-    if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut read).await {
-        return result;
+    read: F,
+) -> impl Future<Output = T> + use<T, F> {
+    let (node, store) = (Arc::clone(worker.node()), Arc::clone(&worker.node().store));
+    let task = tokio::task::spawn_blocking(move || read(&store));
+    async move {
+        let mut read = pin!(join(task));
+        if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut read).await {
+            return result;
+        }
+        let _registration = Arc::clone(&node.slow_reads);
+        read.await
     }
-    let _registration = Arc::clone(&worker.node().slow_reads);
-    read.await
 }
 
 /// Runs the watchdog on the control plane's `worker`. Never returns.

@@ -21,10 +21,12 @@ impl LoadLocks {
 
 /// Runs `work` on a thread that may block on disk I/O.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
+    join(tokio::task::spawn_blocking(work)).await
+}
+
+/// Waits for the result of `task`, and propagates its panic.
+pub(super) async fn join<T>(task: tokio::task::JoinHandle<T>) -> T {
+    task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// Maps a storage error to the reason reported to the requester of a write.

@@ -127,3 +127,8 @@ pub fn log_error(error: &StorageError, operation: &str) {
         error => tracing::error!(%error, "cannot {operation}"),
     }
 }
+
+/// Returns the value of `result`, or logs its error and returns `None`.
+pub fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Option<T> {
+    result.inspect_err(|error| log_error(error, operation)).ok()
+}

@@ -13,6 +13,7 @@ pub mod busy;
 pub mod clients;
 pub mod control_plane;
 pub mod disk;
+mod disk_reads;
 mod foreground;
 pub mod large;
 pub mod links;
@@ -74,8 +75,7 @@ pub struct Worker {
     timer_wakeup: Notify,
     /// The time until which the timer task is sleeping.
     timer_deadline: Cell<MonoMicros>,
-    /// Average duration of a disk read in the latest batch of reads.
-    read_latency: Cell<Duration>,
+    disk_reads: disk_reads::DiskReadScheduler,
     pub foreground: foreground::ForegroundCounter,
     /// The cluster members for which this worker has spawned a task that keeps an outbound link open.
     dialed_members: RefCell<HashSet<NodeId>>,
@@ -138,7 +138,7 @@ impl Worker {
             is_tick_end_scheduled: Cell::new(false),
             timer_wakeup: Notify::new(),
             timer_deadline: Cell::new(MonoMicros(u64::MAX)),
-            read_latency: Cell::new(Duration::MAX),
+            disk_reads: disk_reads::DiskReadScheduler::default(),
             foreground: foreground::ForegroundCounter::default(),
             dialed_members: RefCell::default(),
             control_plane: OnceCell::new(),

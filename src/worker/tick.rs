@@ -3,17 +3,16 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use gyre_cluster::coordinator::CompletionTag;
 use gyre_cluster::message::ScanRange;
 use gyre_cluster::topology::DatabaseRange;
-use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError, Store};
+use gyre_storage::{PREFETCH_KEYS_MAX, SlotSet};
 use smallvec::SmallVec;
 
-use crate::worker::busy::monitored_read;
-use crate::worker::disk::{DISK_THREADS_MAX, blocking, failure_reason};
-use crate::worker::shell::{BatchEntry, DiskRead, ReadKind, reads_all_pages};
+use crate::worker::disk::{blocking, failure_reason};
+use crate::worker::maintenance::ok_or_log;
+use crate::worker::shell::BatchEntry;
 use crate::worker::{Tick, Worker, large, maintenance};
 
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
@@ -21,15 +20,13 @@ use crate::worker::{Tick, Worker, large, maintenance};
 const ROUNDS_MAX: usize = 64;
 /// See [`Worker::commit_if_many_rows`].
 const EARLY_COMMIT_ROWS_MIN: usize = 128;
-/// Disk reads are handed to threads in batches. A batch should take about this long.
-const READ_BATCH_DURATION: Duration = Duration::from_millis(1);
 
 impl Worker {
     /// The task that ends each event-loop iteration. Never returns.
     pub(super) async fn run_tick_loop(self: Rc<Self>) {
         loop {
             self.tick_wakeup.notified().await;
-            // The iteration may already have been ended early by `end_tick_if_rmw_limit_reached`.
+            // The iteration may already have been ended early by `dispatch_accumulated_work`.
             if self.is_tick_end_scheduled.get() {
                 self.end_tick();
             }
@@ -43,11 +40,13 @@ impl Worker {
         }
     }
 
-    /// Ends the current iteration early if it has started many read-modify-writes, so that peers can work on
-    /// them while this worker reads the remaining input.
-    pub fn end_tick_if_rmw_limit_reached(self: &Rc<Self>) {
+    /// Passes the work that has accumulated to the peers and the disk threads, if there is enough of it. They can
+    /// then do it while this worker reads the remaining input. Many read-modify-writes end the iteration early.
+    pub fn dispatch_accumulated_work(self: &Rc<Self>) {
         if self.state.borrow().shell.should_end_tick_early() {
             self.end_tick();
+        } else if self.has_batch_of_disk_reads() {
+            self.start_disk_reads();
         }
     }
 
@@ -118,11 +117,11 @@ impl Worker {
 
     /// Moves this iteration's disk I/O to the blocking thread pool.
     fn spawn_disk_io(self: &Rc<Self>) {
-        let (reads, scans, counts, large_rows, large_transaction_log_entries, flush_versions) = {
+        self.start_disk_reads();
+        let (scans, counts, large_rows, large_transaction_log_entries, flush_versions) = {
             let shell = &mut self.state.borrow_mut().shell;
             let shell = &mut *shell;
             (
-                std::mem::take(&mut shell.disk_reads),
                 std::mem::take(&mut shell.pending_scans),
                 std::mem::take(&mut shell.pending_key_counts),
                 std::mem::take(&mut shell.large_rows),
@@ -130,25 +129,6 @@ impl Worker {
                 std::mem::take(&mut shell.flush_versions),
             )
         };
-        let (mut reads, backpressured_reads) =
-            reads.into_iter().partition::<Vec<_>, _>(|read| self.has_reply_capacity(read.completion));
-        for read in backpressured_reads {
-            tokio::task::spawn_local(read_after_backpressure(Rc::clone(self), read));
-        }
-        // Sorting makes the reads of one key adjacent, so that `read_from_disk` reads the record only once
-        // for all of them. In ring order, consecutive reads also share index and filter blocks.
-        reads.sort_by_key(|read| (read.key.key().prefix(), read.key.key().hash64()));
-        // Waking a thread costs more than a read from the page cache. So if recent reads were fast, one
-        // thread gets many reads. If they were slow, the reads are spread over the threads, to run in
-        // parallel.
-        let reads_per_batch =
-            usize::try_from(READ_BATCH_DURATION.as_micros() / self.read_latency.get().as_micros().max(1));
-        let batch_size = reads.len().div_ceil(DISK_THREADS_MAX).max(reads_per_batch.unwrap_or(1));
-        let mut reads = reads.into_iter();
-        while reads.len() > 0 {
-            let reads = reads.by_ref().take(batch_size).collect();
-            tokio::task::spawn_local(read_from_disk(Rc::clone(self), reads));
-        }
         for (completion, range) in scans {
             tokio::task::spawn_local(scan_keys(Rc::clone(self), completion, range));
         }
@@ -220,105 +200,6 @@ fn commit(tick: &mut Tick<'_>) {
     }
 }
 
-/// Waits until the send queue to the requesting peer has capacity for the reply, and then performs `read`.
-async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
-    worker.wait_for_reply_capacity(read.completion).await;
-    read_from_disk(worker, vec![read]).await;
-}
-
-/// Limits the memory that a batch of disk reads uses. Once the records that have been read add up to this
-/// many bytes, they are passed to the coordinator before the remaining reads of the batch continue.
-const READ_BATCH_BYTES_MAX: usize = 16 << 20;
-
-async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
-    let mut reads = reads.into_iter();
-    while reads.len() > 0 {
-        let (found, elapsed, remaining_reads) = monitored_read(&worker, move |store| {
-            let (started, mut bytes) = (Instant::now(), 0);
-            let mut found: Vec<(DiskRead, Option<Option<Record>>)> = Vec::with_capacity(reads.len());
-            while let Some(read) = reads.as_slice().first() {
-                let kind = ReadKind::of(read.completion);
-                let is_same_read = |earlier_read: &DiskRead| {
-                    earlier_read.key.key() == read.key.key() && ReadKind::of(earlier_read.completion) == kind
-                };
-                let record = match found.last() {
-                    Some((earlier_read, record)) if is_same_read(earlier_read) => record.clone(),
-                    _ if bytes >= READ_BATCH_BYTES_MAX => break,
-                    _ => {
-                        let record = match kind {
-                            ReadKind::Record => store.read_unless_large(read.key.key(), true),
-                            ReadKind::Versions => store.read_unless_large(read.key.key(), false),
-                            ReadKind::OwnCells => store.read_even_if_incomplete(read.key.key()),
-                        };
-                        let record = ok_or_log(record, "read from disk");
-                        bytes += record.iter().flatten().map(Record::unpaged_bytes).sum::<usize>();
-                        record
-                    }
-                };
-                // Encoding a paged record for a peer takes as long as loading it.
-                let record =
-                    record.map(|record| record.filter(|record| !reads_all_pages(read.completion, record)));
-                found.extend(reads.next().map(|read| (read, record)));
-            }
-            (found, started.elapsed(), reads)
-        })
-        .await;
-        reads = remaining_reads;
-        worker.read_latency.set(elapsed / u32::try_from(found.len()).unwrap_or(u32::MAX).max(1));
-        worker.step(|tick| {
-            for (read, found) in found {
-                // `Some(None)` means that the key holds a large collection, which was not read. `None` means
-                // that the read failed.
-                match found {
-                    Some(None) => {
-                        drop(tokio::task::spawn_local(read_large_collection(Rc::clone(&worker), read)));
-                    }
-                    found => deliver_record(tick, &read, found.flatten()),
-                }
-            }
-        });
-    }
-}
-
-/// Reads a large collection that is not available quickly. If its pages have yet to be built, and the requester does
-/// not want to wait for that ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is
-/// large, and receives no record.
-async fn read_large_collection(worker: Rc<Worker>, request: DiskRead) {
-    let (completion, key) = (request.completion, request.key.clone());
-    if key.key().projection == Projection::WholeIfReady && worker.node().store.needs_full_scan(key.key()) {
-        return worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, completion));
-    }
-    let load = match ReadKind::of(completion) {
-        ReadKind::Record | ReadKind::Versions => Store::load,
-        ReadKind::OwnCells => Store::load_even_if_incomplete,
-    };
-    let encode =
-        move |record| if reads_all_pages(completion, &record) { record.with_encoding() } else { Ok(record) };
-    let read = async {
-        let _guard = worker.node().collection_load_locks.lock(key.key().hash64()).await;
-        monitored_read(&worker, move |store| {
-            ok_or_log(load(store, key.key()).and_then(encode), "read from disk")
-        })
-        .await
-    };
-    let record = large::with_progress_reports(&worker, completion, || true, read).await;
-    worker.step(|tick| deliver_record(tick, &request, record));
-}
-
-/// Passes the result of `read` to the coordinator, unless a bulk write of the key has overlapped with the read.
-fn deliver_record(tick: &mut Tick<'_>, read: &DiskRead, record: Option<Record>) {
-    let (key, has_elements) =
-        (read.key.key(), record.as_ref().is_some_and(|record| record.elements().is_some()));
-    if has_elements
-        && (tick.core.is_applying_bulk_write(key)
-            || tick.node.store.applied_chunk_count(key) != read.applied_chunk_count)
-    {
-        tick.core.repeat_read(tick.shell, tick.now, read.completion, key);
-    } else {
-        tick.core.on_local_record(tick.shell, tick.now, read.completion, record);
-    }
-}
-
 async fn scan_keys(worker: Rc<Worker>, completion: CompletionTag, range: ScanRange) {
     let store = Arc::clone(&worker.node().store);
     let now = worker.now().wall;
@@ -333,11 +214,6 @@ async fn count_keys(worker: Rc<Worker>, completion: CompletionTag, slots: SlotSe
     let now = worker.now().wall;
     let counts = ok_or_log(blocking(move || store.count_keys(&slots, now)).await, "count keys");
     worker.step(|tick| tick.core.on_counted(tick.shell, tick.now, completion, counts));
-}
-
-/// Returns the value of `result`, or logs its error and returns `None`.
-fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Option<T> {
-    result.inspect_err(|error| maintenance::log_error(error, operation)).ok()
 }
 
 /// Persists the version of a `FLUSHDB` or `FLUSHALL` (the *flush version*), which deletes all rows of

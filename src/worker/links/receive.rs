@@ -183,7 +183,7 @@ pub async fn read_frames(
                 }
                 process_frames(tick, &mut reassembler, &buffer, peer, link_kind)
             });
-            worker.end_tick_if_rmw_limit_reached();
+            worker.dispatch_accumulated_work();
             match result {
                 Ok((consumed, needed)) => {
                     buffer.advance(consumed);
