@@ -3,6 +3,9 @@
 use std::ops::Range;
 
 use gyre_rdb::{ConsumerGroup, PendingEntry, StreamConsumer, StreamValue, Value};
+use rand::distr::Alphanumeric;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use crate::support::client::encode_line;
 use crate::support::cluster::peer_bytes;
@@ -60,6 +63,24 @@ fn a_list_larger_than_the_memory_is_renamed_sorted_dumped_and_trimmed_in_bounded
     assert_values(client.run("LRANGE list 0 -1"), 5..10);
     let peak = cluster.nodes[0].peak_memory_bytes();
     assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MiB", peak >> 20);
+}
+
+#[test]
+fn compactions_rewrite_staged_chunks_and_pages_only_a_few_times() {
+    const LEN: usize = 100_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let (mut client, node) = (cluster.client(0), &cluster.nodes[0]);
+    let incompressible_value = |number| {
+        let mut rng = StdRng::seed_from_u64(number as u64);
+        String::from_iter((0..VALUE_BYTES).map(|_| char::from(rng.sample(Alphanumeric))))
+    };
+    fill(&mut client, "RPUSH old", 0..LEN, incompressible_value);
+    let bytes_before = node.written_bytes();
+    assert_eq!(client.run("RENAME old new"), Reply::ok());
+    assert_eq!(client.run("LLEN new").integer(), LEN as i64);
+    // The spill file, the chunks, the rows and the pages account for a factor of 7 without any compaction.
+    let amplification = (node.written_bytes() - bytes_before) / (LEN * VALUE_BYTES) as u64;
+    assert!((7..15).contains(&amplification), "write amplification of {amplification}");
 }
 
 #[test]

@@ -220,6 +220,13 @@ impl Node {
         peak.unwrap().trim().parse::<u64>().unwrap() << 10
     }
 
+    /// The bytes that the process has written to files so far.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        let id = self.child.as_ref().expect("the node is running").id();
+        let statistics = fs::read_to_string(format!("/proc/{id}/io")).unwrap();
+        statistics.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+    }
+
     /// The number of voluntary context switches of the thread `name` so far.
     pub(crate) fn context_switches(&self, name: &str) -> u64 {
         let id = self.child.as_ref().expect("the node is running").id();

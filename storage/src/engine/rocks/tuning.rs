@@ -95,6 +95,7 @@ impl Tuning {
             }
             _ if name == Family::Pages.name() => self.page_family_options(),
             _ if name == Family::ChangeIndex.name() => self.change_index_options(),
+            _ if name == Family::Transactions.name() => self.transaction_log_options(),
             _ => self.common_options(self.small_memtable_bytes(), u32::BITS),
         }
     }
@@ -115,13 +116,10 @@ impl Tuning {
         let mut options = self.common_options(self.memtable_bytes / memtables_per_flush, u32::BITS);
         options.set_min_write_buffer_number_to_merge(saturating_i32(memtables_per_flush));
         options.set_max_write_buffer_number(saturating_i32(memtables_per_flush * PENDING_FLUSHES_MAX));
-        options.set_max_bytes_for_level_base(
-            self.memtable_bytes as u64 * LEVEL0_FILE_LIMITS[0].unsigned_abs() as u64,
-        );
+        options.set_max_bytes_for_level_base(base_level_bytes(self.memtable_bytes));
         // The flush at shutdown adds a small file, which must not make a restart rewrite level 0.
         // `apply_read_write_mix` replaces this limit once the engine is in use.
         options.set_level_zero_file_num_compaction_trigger(2 * LEVEL0_FILE_LIMITS[0]);
-        options.set_target_file_size_base(self.memtable_bytes as u64);
         // The Bloom filters hold whole Redis keys. The position prefix would not be selective: all keys with the
         // same hash tag share 2^18 prefixes.
         options.set_prefix_extractor(SliceTransform::create(
@@ -145,12 +143,20 @@ impl Tuning {
         options
     }
 
+    /// A bulk write appends its chunks to the transaction log. If the files are small, most of them do not overlap
+    /// with the next level, and move there without being rewritten.
+    fn transaction_log_options(&self) -> Options {
+        let mut options = self.common_options(self.small_memtable_bytes(), u32::BITS);
+        options.set_target_file_size_base(2 * self.small_memtable_bytes() as u64);
+        options
+    }
+
     /// Pages are read by point lookups, and their keys do not begin with a ring position. Each page is deleted soon
     /// after its content changes, so deletions are compacted early.
     fn page_family_options(&self) -> Options {
         let table_options = format!("block_size={POINT_LOOKUP_BLOCK_BYTES};whole_key_filtering=true");
         let mut options = with_table_options(self.base_options.clone(), &table_options);
-        options.set_write_buffer_size((self.memtable_bytes / 2).max(ROW_MEMTABLE_BYTES_MIN));
+        set_memtable_size(&mut options, (self.memtable_bytes / 2).max(ROW_MEMTABLE_BYTES_MIN));
         options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
         options.add_compact_on_deletion_collector_factory(0, 0, DERIVED_DELETIONS_RATIO);
         options
@@ -159,7 +165,7 @@ impl Tuning {
     /// The change index is appended to, and its entries are deleted soon afterward.
     fn change_index_options(&self) -> Options {
         let mut options = self.base_options.clone();
-        options.set_write_buffer_size(self.small_memtable_bytes());
+        set_memtable_size(&mut options, self.small_memtable_bytes());
         // Its entries consist mostly of hashes.
         options.set_compression_type(DBCompressionType::None);
         options.set_bottommost_compression_type(DBCompressionType::None);
@@ -172,12 +178,24 @@ impl Tuning {
     /// [`bucketed_memtable_options`] for `position_bits`.
     fn common_options(&self, bytes_per_memtable: usize, position_bits: u32) -> Options {
         let mut options = self.base_options.clone();
-        options.set_write_buffer_size(bytes_per_memtable);
+        set_memtable_size(&mut options, bytes_per_memtable);
         match self.memtable {
             Memtable::Buckets => bucketed_memtable_options(options, bytes_per_memtable, position_bits),
             Memtable::SkipList => options,
         }
     }
+}
+
+/// Sets the size of a memtable, and the level sizes that suit it.
+fn set_memtable_size(options: &mut Options, bytes: usize) {
+    options.set_write_buffer_size(bytes);
+    options.set_max_bytes_for_level_base(base_level_bytes(bytes));
+}
+
+/// The target size of the level below level 0, if a flush writes `flush_bytes`. Each compaction of level 0 rewrites
+/// about all of that level, so it must not be much larger than level 0.
+fn base_level_bytes(flush_bytes: usize) -> u64 {
+    flush_bytes as u64 * u64::from(LEVEL0_FILE_LIMITS[0].unsigned_abs())
 }
 
 /// The options from which those of each column family are derived. All derived options share one block cache.
@@ -200,6 +218,7 @@ fn base_family_options(store_options: &StoreOptions) -> Options {
     options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILE_LIMITS[1]);
     options.set_level_zero_stop_writes_trigger(LEVEL0_FILE_LIMITS[2]);
     options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_target_file_size_base(store_options.memtable_bytes as u64);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_bottommost_compression_type(match store_options.compression {
         Compression::Lz4 => DBCompressionType::Lz4,
