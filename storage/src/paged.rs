@@ -259,10 +259,6 @@ impl PagedCollections {
         steps_max: usize,
     ) -> Result<Option<Snapshot>, StorageError> {
         for _ in 0..steps_max {
-            if steps_max == usize::MAX {
-                // The pages must not be discarded while this reader waits for them.
-                collection.demand.record_whole_read();
-            }
             self.apply_backpressure(disk);
             let snapshot = collection.advance_to_snapshot(disk)?;
             self.enqueue(collection);

@@ -322,11 +322,7 @@ impl PagedCollection {
         if disk.is_some() || !self.shared.is_over_budget() {
             let applied = copy.apply(&loaded.source, disk.is_some())?;
             if applied.rows > 0 && !copy.is_building() {
-                self.demand.record_applied(
-                    applied,
-                    copy.elements.row_count(),
-                    self.shared.resident_bytes_max,
-                );
+                self.demand.record_applied(applied, &copy.elements, self.shared.resident_bytes_max);
                 if disk.is_some() {
                     copy.rebuild_if_faster(applied, self.shared.resident_bytes_max);
                 }

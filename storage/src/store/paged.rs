@@ -196,6 +196,7 @@ impl Store {
             Projection::WholeIfReady => 0,
             Projection::Elements(ids) => ElementId::decode_all(ids).count(),
         };
+        let _waiting_reader = may_wait.then(|| collection.demand.begin_wait());
         loop {
             let snapshot = match tier {
                 Tier::Memory => self.paged.try_read(collection),
@@ -203,6 +204,10 @@ impl Store {
                 _ => self.with_disk(|disk| self.paged.read_soon(disk, collection, element_count))?,
             };
             let Some(Snapshot { mut record, id, omits_long_string }) = snapshot else { return Ok(None) };
+            if may_wait && key.projection != Projection::WholeIfReady {
+                // The pages that were rewritten during the wait were needed too.
+                collection.demand.record_whole_read();
+            }
             if omits_long_string && strings == IncludeStrings::All {
                 if tier == Tier::Memory {
                     return Ok(None);

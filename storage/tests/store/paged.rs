@@ -22,6 +22,8 @@ contract! {
     a_long_string_replaces_a_paged_collection,
     building_the_score_index_writes_each_page_about_once,
     a_bulk_load_stops_rewriting_pages_unless_the_collection_is_read_whole,
+    a_bulk_load_stops_rewriting_pages_even_if_each_command_waits_for_them,
+    a_few_writes_of_long_members_do_not_discard_the_pages,
     removing_most_members_costs_no_more_than_a_few_builds,
     long_members_do_not_multiply_the_cost_of_a_build,
     an_orphaned_collection_is_examined_and_deleted_without_loading_it,
@@ -200,6 +202,49 @@ fn a_bulk_load_stops_rewriting_pages_unless_the_collection_is_read_whole(disk: &
         "the pages return once the writes pause"
     );
     assert_matches_rows(&store);
+}
+
+/// Writes the members in `numbers`, with names of `name_bytes` and [shuffled] scores.
+fn write_long_members(store: &Store, numbers: std::ops::Range<u64>, name_bytes: usize) {
+    let (hlc, mut patch) = (numbers.end, Patch::default());
+    for (member, score) in shuffled(numbers) {
+        let (name, score) =
+            (format!("{member:0>name_bytes$}").into_bytes(), encode_score(score.unwrap() as f64));
+        patch.put(ElementId::from_name(KIND, &name), &name, &score.to_be_bytes());
+    }
+    commit(store, &[patch_row(hlc, &patch.into_bytes())]);
+}
+
+fn a_bulk_load_stops_rewriting_pages_even_if_each_command_waits_for_them(disk: &Disk) {
+    let store = disk.open_with(|options| *options = options.clone().with_row_cache(1 << 20)).unwrap();
+    let if_ready = key().with_projection(Projection::WholeIfReady);
+    write_long_members(&store, 0..4_000, 1_000);
+    store.load(key()).unwrap();
+    let mut wait_count = 0;
+    let pages_written = Vec::from_iter((10..20).map(|round| {
+        write_long_members(&store, round * 400..round * 400 + 400, 1_000);
+        // A worker reads the key in this way.
+        if store.read_unless_large(if_ready, true).unwrap().is_none() && !store.needs_full_scan(if_ready) {
+            store.load(if_ready).unwrap();
+            wait_count += 1;
+        }
+        store.maintain_pages().unwrap();
+        store.stats().pages.pages_written
+    }));
+    assert!(wait_count > 0 && pages_written[5] == pages_written[9], "{wait_count} waits, {pages_written:?}");
+    assert_matches_rows(&store);
+}
+
+fn a_few_writes_of_long_members_do_not_discard_the_pages(disk: &Disk) {
+    let store = disk.open_with(|options| *options = options.clone().with_row_cache(256 << 10)).unwrap();
+    write_long_members(&store, 0..300, 30_000);
+    store.load(key()).unwrap();
+    for member in 300..305 {
+        write_long_members(&store, member..member + 1, 30_000);
+        store.read_unless_large(key().with_projection(Projection::NO_ELEMENTS), true).unwrap();
+        settle(&store);
+        assert!(!store.needs_full_scan(key()), "after member {member}");
+    }
 }
 
 fn removed_members_do_not_add_to_the_cost_of_a_read(disk: &Disk) {
