@@ -60,6 +60,12 @@ impl KeyView {
         self.elements.with_element(id, read)
     }
 
+    /// Runs `read`, and then releases the pages that it has visited. A loop over many elements needs this, because
+    /// accessors such as [`KeyView::iter`] keep their pages in memory for as long as the view exists.
+    pub(crate) fn with_temporary_pages<R>(&self, read: impl FnOnce(&KeyView) -> R) -> R {
+        if self.is_paged() { read(&self.clone()) } else { read(self) }
+    }
+
     /// Whether the elements are read from disk on demand.
     pub(crate) fn is_paged(&self) -> bool {
         self.elements.original().is_paged()
@@ -71,8 +77,15 @@ impl KeyView {
         &mut self,
         elements: impl Iterator<Item = Element>,
     ) -> Result<usize, CommandError> {
-        let (count_max, mut rest) =
-            (self.elements.original().inline_removals_max(), elements.map(|element| element.id));
+        self.remove_scanned_ids(elements.map(|element| element.id))
+    }
+
+    /// Like [`KeyView::remove_scanned`], for the IDs of the elements.
+    pub(crate) fn remove_scanned_ids(
+        &mut self,
+        mut rest: impl Iterator<Item = ElementId>,
+    ) -> Result<usize, CommandError> {
+        let count_max = self.elements.original().inline_removals_max();
         let ids = self.search(|| Vec::from_iter(rest.by_ref().take(count_max + 1)))?;
         if ids.len() <= count_max {
             // The snapshot of the scan would make the removals copy the nodes that they modify.

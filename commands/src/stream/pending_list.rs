@@ -249,6 +249,24 @@ impl Group {
         entries.filter(|pending| self.pending(key, pending.id).as_ref() == Some(pending))
     }
 
+    /// The pending entries that have been idle for at least `min_idle_ms` and whose stream entries still exist, starting
+    /// with the longest idle one. Keeps no pages in memory.
+    pub(super) fn claimable(&self, key: &KeyView, min_idle_ms: u64) -> impl Iterator<Item = PendingEntry> {
+        let elements = key.elements().scan_pending_by_time(self.number);
+        elements
+            .map(|element| PendingEntry::decode(&element))
+            .take_while(move |pending| pending.idle_ms(key) >= min_idle_ms)
+            .filter(|pending| {
+                key.with_element(entry::element_id(pending.id), |_| ()).is_some()
+                    && key.with_temporary_pages(|key| self.pending(key, pending.id)).as_ref() == Some(pending)
+            })
+    }
+
+    /// The IDs of the elements that [`Group::acknowledge`] would remove for the entry `id`. Keeps no pages in memory.
+    pub(super) fn pending_element_ids(&self, key: &KeyView, id: Id) -> Vec<ElementId> {
+        key.with_temporary_pages(|key| self.stored_for(key, id).map(|pending| pending.element_id).collect())
+    }
+
     /// The highest ID of any pending entry.
     pub(super) fn last_pending_id(&self, key: &KeyView) -> Option<Id> {
         let last_id = |list: PendingList<'_>| {

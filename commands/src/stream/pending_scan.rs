@@ -33,14 +33,12 @@ pub(super) fn scan_pending(
 ) -> impl Iterator<Item = PendingEntry> {
     let (mut next_id, mut batch_len) = (Some(start_id), 2);
     let batches = std::iter::from_fn(move || {
-        let (key, group) = (key.borrow(), group.borrow());
-        let (start_id, snapshot) = (next_id?, key.is_paged().then(|| key.clone()));
-        let key = snapshot.as_ref().unwrap_or(key);
+        let (group, start_id) = (group.borrow(), next_id?);
         batch_len = BATCH_LEN_MAX.min(2 * batch_len);
-        let mut batch = match consumer.as_ref().map(AsRef::as_ref) {
+        let mut batch = key.borrow().with_temporary_pages(|key| match consumer.as_ref().map(AsRef::as_ref) {
             Some(consumer) => Vec::from_iter(group.pending_of(key, consumer, start_id).take(batch_len + 1)),
             None => Vec::from_iter(group.all_pending(key, start_id).take(batch_len + 1)),
-        };
+        });
         next_id = batch.get(batch_len).map(|pending| pending.id);
         batch.truncate(batch_len);
         Some(batch)

@@ -4,7 +4,6 @@
 
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
-use itertools::Itertools;
 
 use super::entry::{entry_count_up_to, fields_reply, id_of, primary_rank_of, to_reply};
 use super::id::Id;
@@ -346,8 +345,7 @@ fn parse_count(count: &[u8]) -> Result<usize, CommandError> {
     })
 }
 
-/// Assigns up to `count` of the longest idle pending entries to `consumer`. There is no index by delivery time, so this
-/// takes time in proportion to the group's pending entries.
+/// Assigns up to `count` of the longest idle pending entries to `consumer`.
 fn claim_idle(
     key: &mut KeyView,
     group: &Group,
@@ -355,16 +353,10 @@ fn claim_idle(
     min_idle_ms: u64,
     count: usize,
 ) -> Vec<Reply> {
-    let is_claimable = |pending: &PendingEntry| {
-        pending.idle_ms(key) >= min_idle_ms
-            && key.with_element(entry::element_id(pending.id), |_| ()).is_some()
-    };
-    let idle = group
-        .all_pending(key, Id::ZERO)
-        .filter(is_claimable)
-        .k_smallest_by_key(count, |pending| (pending.delivered_ms, pending.id));
-    let count = key.limit_count(count, || idle.as_slice().iter().map(|pending| entry::size(key, pending.id)));
-    Vec::from_iter(idle.take(count).filter_map(|mut pending| {
+    let claimable = || group.claimable(key, min_idle_ms);
+    let count = key.limit_count(count, || claimable().map(|pending| entry::size(key, pending.id)));
+    let idle = Vec::from_iter(claimable().take(count));
+    Vec::from_iter(idle.into_iter().filter_map(|mut pending| {
         let reply = with_statistics(
             key.with_element(entry::element_id(pending.id), to_reply)?,
             pending.idle_ms(key),

@@ -1,11 +1,12 @@
 //! Trimming of the oldest entries: `XTRIM`, and `XADD` with `MAXLEN` or `MINID`.
 
-use gyre_storage::ElementKind;
+use gyre_storage::{Element, ElementId, ElementKind};
 
 use super::delete::{Policy, is_needed};
-use super::entry::id_of;
+use super::entry::{self, id_of};
 use super::id::Id;
-use super::state::StreamHeader;
+use super::pending_scan::scan_pending;
+use super::state::{Group, StreamHeader};
 use crate::KeyView;
 use crate::args::{parse_i64, parse_text};
 use crate::error::CommandError;
@@ -129,7 +130,7 @@ impl Trim {
         let length = key.len(ElementKind::StreamEntry);
         let excess_count = match self.strategy {
             Strategy::MaxLen(max_count) => length.saturating_sub(max_count),
-            Strategy::MinId(id) => super::entry::count_before(key, id),
+            Strategy::MinId(id) => entry::count_before(key, id),
         };
         let count = match self.approximate_limit {
             None => excess_count,
@@ -149,24 +150,33 @@ impl Trim {
                 (key.clone(), if let Strategy::MinId(_) = self.strategy { excess_count } else { length });
             let read =
                 key.scan(ElementKind::StreamEntry, 0..end).take_while(|entry| id_of(entry) <= last_read_id);
-            return key.remove_scanned(
-                read.filter(|entry| !is_needed(&snapshot, &groups, id_of(entry))).take(count),
-            );
+            let is_released =
+                |entry: &Element| !snapshot.with_temporary_pages(|key| is_needed(key, &groups, id_of(entry)));
+            return key.remove_scanned(read.filter(is_released).take(count));
         }
-        for group in &groups {
-            let is_trimmed = |id: &Id| super::entry::count_before(key, *id) < count;
-            let ids = group
-                .all_pending(key, super::entry::first_id(key).unwrap_or_default())
-                .map(|pending| pending.id)
-                .take_while(is_trimmed);
-            for id in Vec::from_iter(
-                ids.filter(|id| key.with_element(super::entry::element_id(*id), |_| ()).is_some()),
-            ) {
-                group.acknowledge(key, id);
-            }
+        let entries = key.scan(ElementKind::StreamEntry, 0..count);
+        if groups.is_empty() {
+            return key.remove_scanned(entries);
         }
-        key.remove_scanned(key.scan(ElementKind::StreamEntry, 0..count))
+        let snapshot = key.clone();
+        let references = groups.iter().flat_map(|group| references_to_first_entries(&snapshot, group, count));
+        key.remove_scanned_ids(entries.map(|entry| entry.id).chain(references))?;
+        Ok(count)
     }
+}
+
+/// The IDs of the elements with the pending entries of `group` that refer to the stream's first `count` entries.
+fn references_to_first_entries(
+    key: &KeyView,
+    group: &Group,
+    count: usize,
+) -> impl Iterator<Item = ElementId> {
+    let first_kept_id =
+        key.scan(ElementKind::StreamEntry, count..count + 1).next().map(|entry| id_of(&entry));
+    scan_pending(key, group, None::<&[u8]>, entry::first_id(key).unwrap_or_default())
+        .take_while(move |pending| first_kept_id.is_none_or(|first_kept_id| pending.id < first_kept_id))
+        .filter(|pending| key.with_element(entry::element_id(pending.id), |_| ()).is_some())
+        .flat_map(|pending| group.pending_element_ids(key, pending.id))
 }
 
 /// The number of entries that the first block would still hold in Redis, if the stream has received a total

@@ -1,4 +1,5 @@
-//! A secondary index of a stream's pending entries, by consumer and by [primary rank](ElementId::primary_rank).
+//! A secondary index of a stream's pending entries, by consumer, by [primary rank](ElementId::primary_rank) and by
+//! delivery time.
 //!
 //! The index is derived from the elements, and is neither stored nor replicated. A stored count per consumer
 //! would be wrong after a network partition, because concurrent updates of it would overwrite each other.
@@ -32,9 +33,11 @@ const PENDING_BIT: u128 = 1 << (ElementId::GROUP_SHIFT - 1);
 const CONSUMER_BIT: u128 = 1 << ITEM_BITS;
 /// The bit that is set in addition if the list holds only the consumer's duplicates.
 const DUPLICATES_BIT: u128 = CONSUMER_BIT << 1;
+/// The bit of a [`PendingListId`] that is set if the list holds the entries that were delivered in one millisecond.
+const TIME_BIT: u128 = DUPLICATES_BIT << 1;
 
-/// Identifies a list of the pending entries of one consumer group. Each pending entry is in two lists: that of its
-/// consumer, and that of the primary rank in its element ID.
+/// Identifies a list of the pending entries of one consumer group. Each pending entry is in three lists: those of its
+/// consumer, of the primary rank in its element ID, and of its delivery time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PendingListId(u128);
 
@@ -48,6 +51,10 @@ impl PendingListId {
     /// The list of `rank`, which is at most [`SHARED_RANK`], in the group with the number `group`.
     pub fn of_rank(group: u128, rank: u8) -> PendingListId {
         PendingListId(group << ElementId::GROUP_SHIFT | u128::from(rank))
+    }
+
+    fn of_delivery_time(group: u128, unix_ms: u128) -> PendingListId {
+        PendingListId(group << ElementId::GROUP_SHIFT | TIME_BIT | unix_ms)
     }
 
     /// The list of the duplicates in this list, which must be that of a consumer.
@@ -122,20 +129,22 @@ impl Element {
         self.id.kind == other.id.kind && self.id.raw >> RANK_BITS == other.id.raw >> RANK_BITS
     }
 
-    /// The entries of this element, a pending entry, in the lists of its rank and of its consumer.
-    fn index_entries(&self) -> [IndexEntry; 2] {
+    /// The entries of this element, a pending entry, in the lists of its rank, its consumer and its delivery time.
+    fn index_entries(&self) -> [IndexEntry; 3] {
         let (raw, entry_id) = (self.id.raw, self.pending_entry_id());
         let group = raw >> ElementId::GROUP_SHIFT;
+        let delivered_ms = varint::take(self.value()).map_or(0, |(unix_ms, _)| unix_ms);
         let lists = [
             PendingListId::of_rank(group, self.id.primary_rank().unwrap_or(SHARED_RANK)),
             PendingListId::of_consumer(group, self.pending_consumer()),
+            PendingListId::of_delivery_time(group, delivered_ms.into()),
         ];
         lists.map(|list| IndexEntry { list, entry_id, raw })
     }
 
     /// The entry that this element has in addition if it is a duplicate.
     fn duplicate_entry(&self) -> IndexEntry {
-        let [_, entry] = self.index_entries();
+        let [_, entry, _] = self.index_entries();
         IndexEntry { list: entry.list.duplicates(), ..entry }
     }
 }
@@ -234,6 +243,16 @@ impl Elements {
     /// The lists of those primary ranks that have pending entries in `group`, in ascending order of rank.
     pub fn pending_lists_by_rank(&self, group: u128) -> impl Iterator<Item = PendingList<'_>> {
         self.pending_lists(PendingListId::of_rank(group, 0)..PendingListId::of_rank(group, SHARED_RANK + 1))
+    }
+
+    /// The pending entries of `group`, including duplicates, in ascending order of delivery time and then of entry ID.
+    /// Keeps at most one page in memory.
+    pub fn scan_pending_by_time(&self, group: u128) -> impl Iterator<Item = Element> {
+        let [start, end] = [0, 1 << u64::BITS].map(|unix_ms| PendingListId::of_delivery_time(group, unix_ms));
+        let entries = self.pending_index().0.scan(self.pending_index().positions(start..end));
+        entries.filter_map(|entry| {
+            self.with_element(ElementId { kind: ElementKind::Stream, raw: entry.raw }, Element::clone)
+        })
     }
 
     fn pending_lists(&self, ids: Range<PendingListId>) -> impl Iterator<Item = PendingList<'_>> {

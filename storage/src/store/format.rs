@@ -7,7 +7,7 @@ use crate::family::Family;
 use crate::tree::MerkleTrees;
 
 /// The on-disk format this program reads and writes.
-pub const FORMAT: u32 = 9;
+pub const FORMAT: u32 = 10;
 
 const META_FORMAT: &str = "storage.format";
 

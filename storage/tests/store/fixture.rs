@@ -127,7 +127,7 @@ fn a_directory_in_the_current_format_is_readable() {
 
 #[test]
 fn this_program_writes_what_the_fixture_holds() {
-    assert_eq!(FORMAT, 9, "a new format needs a fixture of its own");
+    assert_eq!(FORMAT, 10, "a new format needs a fixture of its own");
     let dir = tempfile::tempdir().unwrap();
     let output_dir =
         std::env::var("GYRE_FIXTURE_OUT").map_or_else(|_| dir.path().to_path_buf(), PathBuf::from);
@@ -140,7 +140,7 @@ fn this_program_writes_what_the_fixture_holds() {
 #[test]
 fn a_directory_in_another_format_is_rejected_with_migration_instructions() {
     // Gyre 1.0 wrote format 3.
-    for format_version in ["3", "10"] {
+    for format_version in ["3", "11"] {
         let dir = tempfile::tempdir().unwrap();
         {
             let mut options = rocksdb::Options::default();
@@ -151,10 +151,10 @@ fn a_directory_in_another_format_is_rejected_with_migration_instructions() {
             db.put_cf(&db.cf_handle("meta").unwrap(), "storage.format", format_version).unwrap();
         }
         let error = Store::open(&options(dir.path())).unwrap_err();
-        assert_eq!(error, StorageError::UnknownFormat { found: format_version.into(), supported: 9 });
+        assert_eq!(error, StorageError::UnknownFormat { found: format_version.into(), supported: 10 });
         let text = error.to_string();
         assert!(
-            text.contains(&format!("format {format_version}, but this program supports format 9")),
+            text.contains(&format!("format {format_version}, but this program supports format 10")),
             "{text}"
         );
         assert!(text.contains("gyre export") && text.contains("gyre import"), "{text}");
