@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use crate::elements::{ELEMENT_OVERHEAD_BYTES, NODE_ENTRIES_MAX};
 
 const LARGE_COLLECTION_THRESHOLD: usize = 4_096;
+const LARGE_COLLECTION_BYTES_MIN: usize = 64 << 10;
+const LARGE_COLLECTION_BYTES_MAX: usize = 512 << 10;
 const COLLECTION_BYTES_MAX: usize = 32 << 20;
 const SPILL_BUFFER_BYTES_MIN: usize = 1 << 10;
 
@@ -68,9 +70,11 @@ pub struct StoreOptions {
     /// Maximum number of elements or children in a page, from 2 to 63.
     pub page_entries_max: usize,
     /// A collection is *large* if it has more elements than this, including tombstones, or if it exceeds
-    /// `collection_bytes_max`. A large collection that is not in the row cache is paged: the store reads only the
+    /// `large_collection_bytes`. A large collection that is not in the row cache is paged: the store reads only the
     /// parts of it that are accessed.
     pub large_collection_threshold: usize,
+    /// The most that a read from disk loads of one collection. `collection_bytes_max` applies instead if it is lower.
+    pub large_collection_bytes: usize,
     /// The size at which a collection leaves the row cache. Building its pages then takes about a second for every
     /// 50 MB.
     pub collection_bytes_max: usize,
@@ -102,6 +106,7 @@ impl StoreOptions {
             page_cache_bytes: 96 << 20,
             page_entries_max: NODE_ENTRIES_MAX,
             large_collection_threshold: LARGE_COLLECTION_THRESHOLD,
+            large_collection_bytes: LARGE_COLLECTION_BYTES_MAX,
             collection_bytes_max: COLLECTION_BYTES_MAX,
             spill_buffer_bytes: COLLECTION_BYTES_MAX,
             change_index_salt: 0,
@@ -122,6 +127,8 @@ impl StoreOptions {
             page_entries_max: (bytes >> 14).clamp(4, NODE_ENTRIES_MAX),
             large_collection_threshold: (collection_bytes_max / ELEMENT_OVERHEAD_BYTES)
                 .min(LARGE_COLLECTION_THRESHOLD),
+            large_collection_bytes: (bytes / 128)
+                .clamp(LARGE_COLLECTION_BYTES_MIN, LARGE_COLLECTION_BYTES_MAX),
             collection_bytes_max,
             spill_buffer_bytes: collection_bytes_max.max(SPILL_BUFFER_BYTES_MIN),
             ..self

@@ -260,8 +260,14 @@ impl PagedCollections {
     ) -> Result<Option<Snapshot>, StorageError> {
         for _ in 0..steps_max {
             self.apply_backpressure(disk);
-            let snapshot = collection.advance_to_snapshot(disk)?;
+            let was_building = collection.is_building();
+            let mut snapshot = collection.advance_to_snapshot(disk)?;
             self.enqueue(collection);
+            // The snapshot of a new build would keep its unwritten nodes in memory, outside the budget, and a
+            // transaction may hold one for each of its keys. Without a checkpoint, it is still readable.
+            if was_building && snapshot.is_some() && self.checkpoint(disk, collection).is_ok() {
+                snapshot = collection.try_snapshot().or(snapshot);
+            }
             if collection.is_dropped.load(Ordering::SeqCst) {
                 return Ok(None);
             }

@@ -127,6 +127,8 @@ pub struct Store {
     /// Number of batches that background tasks have written to remove or sweep entries.
     background_writes: AtomicU64,
     large_collection_limits: CollectionLimits,
+    /// See [`StoreOptions::collection_bytes_max`].
+    collection_bytes_max: usize,
     paged: PagedCollections,
     /// Held while a key becomes paged.
     paging_lock: Mutex<()>,
@@ -230,8 +232,9 @@ impl Store {
             background_writes: AtomicU64::default(),
             large_collection_limits: CollectionLimits {
                 elements_max: options.large_collection_threshold,
-                bytes_max: options.collection_bytes_max,
+                bytes_max: options.large_collection_bytes.min(options.collection_bytes_max),
             },
+            collection_bytes_max: options.collection_bytes_max,
             paged,
             paging_lock: Mutex::default(),
             page_maintenance: Mutex::default(),

@@ -531,6 +531,22 @@ fn a_trim_examines_and_removes_any_number_of_pending_entries_in_bounded_memory()
 }
 
 #[test]
+fn a_transaction_on_many_medium_collections_does_not_hold_them_in_memory() {
+    const KEY_COUNT: usize = 400;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    for key in 0..KEY_COUNT {
+        fill(&mut client, &format!("HSET hash{key}"), 0..400, |field| format!("{field} {}", value(field)));
+    }
+    client.run("MULTI");
+    client.pipeline(&Vec::from_iter((0..KEY_COUNT).map(|key| format!("HGET hash{key} {key}"))));
+    assert_values(client.run("EXEC"), 0..KEY_COUNT);
+    let keys = Vec::from_iter((0..KEY_COUNT).map(|key| format!("hash{key}"))).join(" ");
+    assert_eq!(client.run(&format!("UNLINK {keys}")).integer().try_into(), Ok(KEY_COUNT));
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
 fn pending_entries_larger_than_the_memory_are_restored_and_dumped_in_bounded_memory() {
     let consumers =
         Vec::from_iter((0..3).map(|name| StreamConsumer { name: vec![name], seen_ms: 1, active_ms: None }));

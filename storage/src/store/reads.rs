@@ -132,9 +132,7 @@ impl Store {
     /// for as long as [`Store::load`].
     pub fn is_too_large_to_send(&self, key: KeyRef<'_>, since: Hlc) -> Result<bool, StorageError> {
         let record = self.read_unless_large(key, false)?.map_or_else(|| self.load(key), Ok)?;
-        with_page_reads(|| {
-            record.is_paged() && record.exceeds_since(since, self.large_collection_limits.bytes_max)
-        })
+        with_page_reads(|| record.is_paged() && record.exceeds_since(since, self.collection_bytes_max))
     }
 
     /// Hides the rows of `record` that count as removed under the GC watermark or the flush version of `key`.
