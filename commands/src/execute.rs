@@ -11,6 +11,7 @@ use gyre_storage::with_page_reads;
 use crate::args::too_many_arguments;
 use crate::collection::single_result;
 use crate::combine::combine;
+use crate::environment::read_pages;
 use crate::error::{CommandError, CommandResult};
 use crate::gather::sum;
 use crate::keyspace::Keyspace;
@@ -66,7 +67,14 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
     let db = cx.db();
     match op {
         KeyOp::Get => value_reply(&cx.read_summary(db, key).await?, cx.now()),
-        KeyOp::Read { needs_value: true, reply } => reply(&cx.read_summary(db, key).await?, args, cx.now()),
+        KeyOp::Read { needs_value: true, reply } => {
+            let (record, now) = (cx.read_summary(db, key).await?, cx.now());
+            if !record.is_paged() {
+                return reply(&record, args, now);
+            }
+            let args = args.to_owned();
+            Box::pin(read_pages(cx, &[], move |_| reply(&record, args.args(), now))).await
+        }
         KeyOp::Read { needs_value: false, reply } => reply(&cx.read_metadata(db, key).await?, args, cx.now()),
         KeyOp::Write { value, expiry } => {
             // An expiry in the past deletes the key. In a transaction, the write set makes that conversion.

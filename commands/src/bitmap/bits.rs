@@ -5,6 +5,9 @@
 
 use std::ops::Range;
 
+/// A string that is stored in chunks is copied and examined in parts of this size.
+const WINDOW_BYTES: usize = 256 << 10;
+
 /// The unit of a range's offsets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RangeUnit {
@@ -34,12 +37,16 @@ impl BitRange {
         Some(BitRange { start: start * bits_per_unit, end: end * bits_per_unit })
     }
 
-    /// Returns the indexes of the bytes that the range touches, and the same bit range counted from the start
-    /// of the first of those bytes.
-    pub(crate) fn byte_indexes_and_bit_range(self) -> (Range<usize>, BitRange) {
-        let bytes = self.start / 8..self.end.div_ceil(8);
-        let skipped_bits = bytes.start * 8;
-        (bytes, BitRange { start: self.start - skipped_bits, end: self.end - skipped_bits })
+    /// Splits the range into parts of at most [`WINDOW_BYTES`]. For each part, yields the indexes of the bytes that it
+    /// touches, and its bits counted from the start of the first of those bytes.
+    pub(crate) fn windows(self) -> impl Iterator<Item = (Range<usize>, BitRange)> {
+        let end_index = self.end.div_ceil(8);
+        (self.start / 8..end_index).step_by(WINDOW_BYTES).map(move |first_index| {
+            let (bytes, skipped_bits) =
+                (first_index..end_index.min(first_index + WINDOW_BYTES), first_index * 8);
+            let end = self.end.min(bytes.end * 8) - skipped_bits;
+            (bytes, BitRange { start: self.start.saturating_sub(skipped_bits), end })
+        })
     }
 }
 

@@ -89,7 +89,7 @@ fn bitcount(record: &Record, args: Args<'_>, now: UnixMillis) -> CommandResult {
             BitRange::resolve(text.len(), start, end, unit).filter(|_| !is_backward(start, end))
         };
         let count_ones = |(bytes, range)| bits::count_ones(&text.get(bytes), range);
-        Ok(number(range.map(BitRange::byte_indexes_and_bit_range).map_or(0, count_ones)))
+        Ok(number(range.into_iter().flat_map(BitRange::windows).map(count_ones).sum::<u64>()))
     })?
 }
 
@@ -108,10 +108,11 @@ fn bitpos<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
             let Some(range) = BitRange::resolve(text.len(), start, end.unwrap_or(-1), unit) else {
                 return Ok(Reply::Integer(-1));
             };
-            let (bytes, range) = range.byte_indexes_and_bit_range();
-            let skipped_bits = bytes.start as u64 * 8;
-            Ok(match bits::find_bit(&text.get(bytes), range, bit) {
-                Some(position) => number(skipped_bits + position),
+            let position = range.windows().find_map(|(bytes, range)| {
+                Some(bytes.start as u64 * 8 + bits::find_bit(&text.get(bytes), range, bit)?)
+            });
+            Ok(match position {
+                Some(position) => number(position),
                 None if !bit && end.is_none() => Reply::count(text.len() * 8),
                 None => Reply::Integer(-1),
             })
