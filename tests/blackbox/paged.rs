@@ -78,7 +78,7 @@ fn compactions_rewrite_staged_chunks_and_pages_only_a_few_times() {
     fill(&mut client, "RPUSH old", 0..LEN, incompressible_value);
     let bytes_before = node.written_bytes();
     assert_eq!(client.run("RENAME old new"), Reply::ok());
-    assert_eq!(client.run("LLEN new").integer(), LEN as i64);
+    assert_eq!(client.run("LLEN new").integer().try_into(), Ok(LEN));
     // The spill file, the chunks, the rows and the pages account for a factor of 7 without any compaction.
     let amplification = (node.written_bytes() - bytes_before) / (LEN * VALUE_BYTES) as u64;
     assert!((7..15).contains(&amplification), "write amplification of {amplification}");
