@@ -38,6 +38,7 @@ mod opacity;
 mod operator;
 mod outages;
 mod paged;
+mod paged_streams;
 mod pipelines;
 mod pubsub;
 mod redis_8;
