@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{Either, join_all, select};
-use gyre_cluster::coordinator::CommitRequest;
+use gyre_cluster::coordinator::{CommitRequest, Coordinator, ReadPoint};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{Levels, RequestId};
 use gyre_cluster::outcome::{AbortCause, Failure, Outcome};
@@ -169,7 +169,7 @@ impl<H: Host> Batch<'_, H> {
         let (host, mut commit_count) = (self.host.clone(), 0);
         let started_at = host.time().mono;
         while !self.entries.is_empty() {
-            let may_move = self.may_move();
+            let (may_move, read_point) = (self.may_move(), host.inspect(Coordinator::read_point));
             let attempt =
                 Rc::new(Attempt::new(host.time(), self.levels.read_level(), self.read_source, may_move));
             let is_shared = is_shared(self.entries);
@@ -218,7 +218,8 @@ impl<H: Host> Batch<'_, H> {
                 None if self.remove_abandoned_entries().await => {}
                 interruption @ (None | Some(Interruption::KeyChanged | Interruption::LimitExceeded(_))) => {
                     let lock_timeout = is_shared.then_some(SHARED_DURATION_MAX);
-                    if let Some(result) = self.commit(&attempt, interruption, lock_timeout).await {
+                    if let Some(result) = self.commit(&attempt, read_point, interruption, lock_timeout).await
+                    {
                         return result;
                     }
                     commit_count += 1;
@@ -336,6 +337,7 @@ impl<H: Host> Batch<'_, H> {
     async fn commit(
         &mut self,
         attempt: &Attempt<H::AttemptState>,
+        read_point: ReadPoint,
         interruption: Option<Interruption>,
         lock_timeout: Option<Duration>,
     ) -> Option<BatchResult> {
@@ -352,6 +354,7 @@ impl<H: Host> Batch<'_, H> {
                 parts,
                 levels: self.levels,
                 has_fresh_reads: self.read_source != ReadSource::OneReplica,
+                read_point: Some(read_point),
                 retry_id,
                 has_conflicted: self.batching == Batching::Contended,
                 lock_timeout,

@@ -190,3 +190,45 @@ fn transactions_on_the_other_nodes_succeed_while_a_node_starts() {
         });
     }
 }
+
+/// The first key makes a transaction run on any node, including those that do not store the list and the counter.
+/// Transactions with different levels never share a batch, so they run concurrently.
+#[test]
+fn concurrent_transactions_keep_their_pushes_and_increments_while_two_replicas_are_down() {
+    let mut cluster = Cluster::start(5);
+    cluster.nodes[3..].iter_mut().for_each(|node| node.kill());
+    let (mut client, mut strict_client) = (cluster.client(0), cluster.client(0));
+    strict_client.run("CONSISTENCY QUORUM STRICT");
+    client.run("CONSISTENCY ALL");
+    let keys = (0..10_000).map(|key| format!("list:{key}"));
+    let keys = keys.filter(|key| matches!(strict_client.run(&format!("LLEN {key}")), Reply::Error(error) if error.starts_with("UNAVAILABLE")));
+    for key in &Vec::from_iter(keys.take(8)) {
+        for node in 0..3 {
+            eventually_equals("fallbacks are in use", &Reply::Integer(0), || {
+                cluster.client(node).run(&format!("DEL {key} other"))
+            });
+        }
+        let commits: usize = thread::scope(|scope| {
+            let threads = Vec::from_iter((0..6).map(|index| {
+                let mut client = cluster.client(index % 3);
+                client.run(["CONSISTENCY WRITE QUORUM", "CONSISTENCY WRITE ALL"][index % 2]);
+                let commits = move |round: &usize| {
+                    let transaction =
+                        format!("MULTI,SET {index}:{round} v,INCR {{{key}}}:count,RPUSH {key} x,EXEC");
+                    let lines = Vec::from_iter(transaction.split(',').map(String::from));
+                    matches!(client.pipeline(&lines).pop(), Some(Reply::Array(_)))
+                };
+                scope.spawn(move || (0..60).filter(commits).count())
+            }));
+            threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+        });
+        assert!(commits > 330, "only {commits} of 360 transactions committed");
+        for query in [format!("LLEN {key}"), format!("INCRBY {{{key}}}:count 0")] {
+            let count = usize::try_from(client.run(&query).integer()).unwrap();
+            assert!(
+                count >= commits,
+                "{commits} transactions were acknowledged, but {query} returns {count}"
+            );
+        }
+    }
+}

@@ -92,7 +92,7 @@ pub use scan::PREFIX_END;
 pub use shell::{CompletionTag, LinkId, OpId, PeerReplyKind, ReadMode, Shell, Tag};
 pub use statistics::{OperationClass, OutcomeCounts, Statistics};
 pub use timers::BUSY_TIME_MAX;
-pub use transaction::{CommitRequest, TransactionTable};
+pub use transaction::{CommitRequest, ReadPoint, TransactionTable};
 
 use context::CoordinatorState;
 use fence::RoutingEpochs;

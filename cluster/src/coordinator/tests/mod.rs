@@ -4,6 +4,7 @@
 //!
 //! The coordinator under test runs on node 1, which the tests call "this node".
 
+mod collisions;
 mod counters;
 mod counts;
 mod deltas;

@@ -27,12 +27,13 @@
 //! ([`Outcome::Aborted`]).
 //!
 //! If a key's quorum needs fallbacks, because a majority of its replicas is down, that key is prepared
-//! without validation. The transaction is then still atomic, but it is not isolated from concurrent writes of
-//! that key. At the write level ONE, steps 2 and 3 are skipped. A read-only transaction ends after step 2,
-//! and persists nothing.
+//! without validation. The transaction is then still atomic, but it is isolated only from [this node's
+//! writes](super::recent_commits) of that key. At the write level ONE, steps 2 and 3 are skipped. A read-only
+//! transaction ends after step 2, and persists nothing.
 
 mod apply;
 mod decide;
+mod request;
 mod retry;
 mod stage;
 
@@ -44,26 +45,24 @@ use std::time::Duration;
 use gyre_storage::Version;
 
 use self::apply::RowRequests;
+pub use self::request::CommitRequest;
 use self::retry::RetryState;
 use self::stage::Staging;
 use super::key_locks::KeyLocks;
 use super::prepare::{VALIDATE_ROUND, Validation, prefetch, validate, validate_response};
-use crate::coordinator::Coordinator;
+use super::recent_commits::ReadPoint;
 use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockResult, WaitPolicy};
-use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
+use crate::coordinator::operation::{Action, Operation, Response, ResponseBody};
 use crate::coordinator::replicas::Replicas;
-use crate::coordinator::rmw_buf::NO_KEY;
-use crate::coordinator::shell::{Shell, Tag};
-use crate::coordinator::statistics::OperationClass;
 use crate::level::{Consistency, Quorum, Scope};
-use crate::message::{Levels, Reason, RequestId};
+use crate::message::{Levels, Reason};
 use crate::node::NodeId;
 use crate::outcome::{AbortCause, Failure, Outcome};
 use crate::ring::bit;
-use crate::time::{MonoMicros, Now};
+use crate::time::MonoMicros;
 use crate::transaction::paxos::{Decision, Proposer};
-use crate::transaction::{ExpiryAccess, TransactionId, TransactionMembers, TransactionPart};
+use crate::transaction::{TransactionId, TransactionMembers, TransactionPart};
 
 /// The round number of the prepare requests. A *round number* is embedded in each request ID, so that a reply
 /// can be matched to the step that sent the request. Round 1 is [`VALIDATE_ROUND`].
@@ -78,78 +77,6 @@ const STAGE_ROUNDS: Range<u8> = 5..37;
 /// to that node uses the next higher number, so that a duplicate reply is not mistaken for the reply to
 /// another request.
 const FIRST_ROWS_ROUND: u8 = STAGE_ROUNDS.end;
-
-/// The input of [`Coordinator::commit`].
-#[derive(Debug)]
-pub struct CommitRequest {
-    /// For each key, the digest of the record that was read, and the rows to write.
-    pub parts: Vec<TransactionPart>,
-    pub levels: Levels,
-    /// Whether all keys were read at the client's read level, rather than from a single replica.
-    pub has_fresh_reads: bool,
-    /// For a retry, the ID from the previous attempt's [`Outcome::Aborted`].
-    pub retry_id: Option<RequestId>,
-    /// Whether the transaction had a conflict that `retry_id` does not record, for example on another node. It then
-    /// claims priority at its next conflict.
-    pub has_conflicted: bool,
-    /// If the keys cannot be locked on this node within this time, the attempt ends with [`Outcome::Aborted`], and the
-    /// transaction loses its priority.
-    pub lock_timeout: Option<Duration>,
-}
-
-impl CommitRequest {
-    /// A first attempt, without fresh reads or a lock timeout.
-    pub fn new(parts: Vec<TransactionPart>, levels: impl Into<Levels>) -> CommitRequest {
-        CommitRequest {
-            parts,
-            levels: levels.into(),
-            has_fresh_reads: false,
-            retry_id: None,
-            has_conflicted: false,
-            lock_timeout: None,
-        }
-    }
-}
-
-impl Coordinator {
-    /// Commits a transaction atomically, if no key has changed since the transaction read it.
-    ///
-    /// The outcome is [`Outcome::Committed`] or, if a key has changed, [`Outcome::Aborted`], in which case
-    /// nothing was written.
-    pub fn commit(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, request: CommitRequest) {
-        let CommitRequest { mut parts, mut levels, has_fresh_reads, retry_id, has_conflicted, lock_timeout } =
-            request;
-        let is_read_only = !parts.iter().any(TransactionPart::is_write);
-        if parts.iter().any(|part| part.bulk.is_some()) {
-            parts.iter_mut().flat_map(|part| &mut part.bulk).fold(0, |index, bulk| bulk.number_chunks(index));
-            // Only an intent makes a bulk write atomic.
-            [levels.read, levels.write] =
-                [levels.read, levels.write].map(|level| level.max(Consistency::LocalQuorum));
-        }
-        let clock = self.env.expiry_clock(now);
-        for part in &mut parts {
-            part.expiry
-                .take_if(|access| matches!(access, ExpiryAccess::Observed(at) if !clock.needs_fence(*at)));
-        }
-        let (mut locks, retry) = retry_id.map(|retry_id| self.take_retry_state(retry_id)).unwrap_or_default();
-        if parts.is_empty() || !locks.are_held_for(&parts) || self.overload_error().is_some() {
-            locks.release(shell);
-            // The first attempt of a read-only transaction takes no locks: see `Intent::needs_locks`.
-            let locks_all = !is_read_only || retry_id.is_some();
-            locks = KeyLocks::of(parts.iter().filter(|part| locks_all || part.has_observed_expiry()));
-        }
-        let mut commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
-        commit.retry.has_conflicted |= has_conflicted;
-        commit.lock_deadline = lock_timeout.map(|timeout| now.mono + timeout);
-        let class = if is_read_only { OperationClass::Read } else { OperationClass::Rmw };
-        let origin = if commit.is_shipped() {
-            Origin::Gateway
-        } else {
-            Origin::Client { tag, class, level: levels.write }
-        };
-        self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -212,6 +139,8 @@ pub(crate) struct CommitOp {
     key_progress: Vec<KeyProgress>,
     levels: Levels,
     has_fresh_reads: bool,
+    /// See [`CommitRequest::read_point`].
+    read_point: Option<ReadPoint>,
     retry: RetryState,
     /// Whether a node has rejected this attempt in favor of another operation that is still in progress.
     has_yielded: bool,
@@ -280,6 +209,7 @@ impl CommitOp {
             parts,
             levels,
             has_fresh_reads,
+            read_point: None,
             retry,
             has_yielded: false,
             has_failed_validation: false,

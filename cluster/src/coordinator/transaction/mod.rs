@@ -9,6 +9,7 @@
 //! | `commit` | how the coordinator runs the prepare, vote and apply phases |
 //! | `prepare` | how a participant locks and validates the keys that it stores |
 //! | `staging` | how a participant stores the chunks of bulk writes before it prepares |
+//! | `recent_commits` | how the coordinator detects conflicts on keys whose quorum needs fallbacks |
 //! | `table` | the table of a node's unfinished transactions, and the keys that their intents block |
 //! | `participant` | how a node persists an intent and its Paxos votes, and applies or discards the intent |
 //! | `log` | the *transaction log*, which is the on-disk form of that table |
@@ -22,6 +23,7 @@ mod log;
 mod participant;
 mod prepare;
 mod reads;
+mod recent_commits;
 mod recovery;
 mod staging;
 mod table;
@@ -30,6 +32,7 @@ pub(super) use commit::CommitOp;
 pub use commit::CommitRequest;
 pub(super) use participant::Requester;
 pub(super) use prepare::PrepareOp;
+pub use recent_commits::ReadPoint;
 pub(super) use recovery::RecoveryOp;
 pub use table::TransactionTable;
 

@@ -22,6 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::key_locks::KeyLocks;
 use super::participant::PendingWrite;
+use super::recent_commits::RecentCommits;
 use crate::coordinator::cas_vote::{InDoubtVote, VoteEntry};
 use crate::coordinator::shell::LogKey;
 use crate::level::QuorumMode;
@@ -44,6 +45,7 @@ pub struct TransactionTable {
     blocked_key_counts: Box<[AtomicU32]>,
     /// Incremented before each staged chunk is applied.
     pub(super) applied_chunk_count: AtomicU32,
+    pub(super) recent_commits: RecentCommits,
 }
 
 #[derive(Debug, Default)]
@@ -178,6 +180,7 @@ impl Default for TransactionTable {
             state: Mutex::default(),
             blocked_key_counts,
             applied_chunk_count: AtomicU32::new(0),
+            recent_commits: RecentCommits::default(),
         }
     }
 }

@@ -28,6 +28,12 @@ impl CommitOp {
         if !self.has_fresh_reads && self.may_have_missed_rows(cx) {
             return self.report_insufficient_reads(cx);
         }
+        if self.has_claimed_sloppy_write(cx) {
+            return self.yield_locally(cx);
+        }
+        if self.may_collide(cx) {
+            return self.retry_with_fresh_reads(cx);
+        }
         if self.staging.is_none() && self.has_bulk_writes() {
             return self.begin_staging(cx);
         }
@@ -143,6 +149,30 @@ impl CommitOp {
             read > Consistency::Quorum
                 || read > Consistency::One && !part.needs_validation
                 || cx.env.has_stale_replica(&progress.replicas, part.key(), self.levels.quorum_mode)
+        })
+    }
+
+    /// The written keys that the replicas do not validate, because the quorum needs fallbacks.
+    pub(super) fn sloppy_writes(&self) -> impl Iterator<Item = (&TransactionPart, &KeyProgress)> {
+        let uses_quorums = self.levels.read.min(self.levels.write) >= Consistency::LocalQuorum;
+        self.written_parts()
+            .filter(move |(part, _)| uses_quorums && !part.needs_validation && !part.is_shipped)
+    }
+
+    /// Whether an older transaction has claimed priority on the key of a sloppy write.
+    fn has_claimed_sloppy_write(&self, cx: &Context<'_>) -> bool {
+        let rank = self.retry.priority.rank;
+        self.sloppy_writes().any(|(part, _)| cx.env.must_yield(cx.now.mono, part.key().hash64(), rank))
+    }
+
+    /// Whether a sloppy write may [collide](super::super::recent_commits) with another write of this node.
+    fn may_collide(&self, cx: &Context<'_>) -> bool {
+        let Some(read_point) = self.read_point else { return false };
+        self.sloppy_writes().any(|(part, progress)| {
+            let is_validated_locally =
+                !self.is_abstaining && progress.replicas.owner_index_of(cx.env.config.node).is_some();
+            cx.env.has_liveness_changed_since(read_point)
+                || !is_validated_locally && cx.env.may_have_written_since(part.key().hash64(), read_point)
         })
     }
 
@@ -336,6 +366,9 @@ impl CommitOp {
         if self.written_parts().next().is_none() {
             return Action::Finish(Outcome::Committed);
         }
+        // From now on, a quorum read of these keys finds the transaction's intent or its rows.
+        let key_hashes = self.sloppy_writes().map(|(part, _)| part.key().hash64());
+        cx.env.config.transactions.recent_commits.record(key_hashes);
         let Some(members) = &self.members else { return self.begin_apply(cx) };
         // The deadline may be postponed for a busy node, but by much less than recovery waits for this node.
         let deadline = self.earliest_deadline + cx.env.config.request_timeout;

@@ -106,10 +106,9 @@ impl CommitOp {
     /// Aborts an attempt for which no conflict was detected, but whose reads from a single replica [may have
     /// missed rows](CommitOp::may_have_missed_rows).
     ///
-    /// If the attempt writes a key that no replica validates, a conflict on that key cannot be detected, so
-    /// the abort is reported as a conflict. This makes the caller run such transactions one after the other.
-    /// If two of them ran concurrently on this node, they could assign the same ID to different list
-    /// elements, and one element would be lost.
+    /// If the attempt writes a key that no replica validates, conflicts with other nodes cannot be detected,
+    /// so the abort is reported as a conflict. The caller then routes such transactions to one node, normally
+    /// the key's primary, and batches them.
     pub(super) fn report_insufficient_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         let is_conflict = self.written_parts().any(|(part, _)| !part.needs_validation);
@@ -128,8 +127,12 @@ impl CommitOp {
         let keys = parts.flat_map(|(part, progress)| {
             progress.replicas.live_owner_nodes().map(|node| (node, part.key().hash64()))
         });
+        // Only this node checks its sloppy writes for conflicts.
+        let local_node = cx.env.config.node;
+        let sloppy_keys =
+            Vec::from_iter(self.sloppy_writes().map(|(part, _)| (local_node, part.key().hash64())));
         self.retry.priority.escalate_to_pause(self.parts.iter().map(|part| part.key().hash64()));
-        self.retry.priority.claim(cx, keys);
+        self.retry.priority.claim(cx, keys.chain(sloppy_keys));
         if self.retry.priority.renew_pause(cx) {
             cx.poll_soon();
         }
