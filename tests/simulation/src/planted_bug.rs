@@ -102,6 +102,8 @@ pub enum PlantedBug {
     AcceptanceAssumed,
     /// The participants of a transaction (the replicas of its keys) prepare it without validating its reads.
     ValidationSkipped,
+    /// The coordinator of a transaction ignores its own concurrent writes of a key whose quorum needs fallbacks.
+    OwnCommitsIgnored,
     /// The coordinator of a transaction applies it before any participant has prepared.
     AppliedBeforePrepared,
     /// A replica that holds an intent for a key serves reads of it without waiting for the transaction's
@@ -139,7 +141,7 @@ pub enum PlantedBug {
 
 impl PlantedBug {
     /// All planted bugs.
-    pub const ALL: [PlantedBug; 51] = [
+    pub const ALL: [PlantedBug; 52] = [
         PlantedBug::AckBeforeApply,
         PlantedBug::NoReadRepair,
         PlantedBug::LastArrivalWins,
@@ -176,6 +178,7 @@ impl PlantedBug {
         PlantedBug::RepairSkipsInvalidation,
         PlantedBug::AcceptanceAssumed,
         PlantedBug::ValidationSkipped,
+        PlantedBug::OwnCommitsIgnored,
         PlantedBug::AppliedBeforePrepared,
         PlantedBug::ReadsDoNotWait,
         PlantedBug::IntentLostInCrash,
@@ -232,6 +235,7 @@ impl PlantedBug {
             PlantedBug::RepairSkipsInvalidation => "repair-skips-invalidation",
             PlantedBug::AcceptanceAssumed => "acceptance-assumed",
             PlantedBug::ValidationSkipped => "validation-skipped",
+            PlantedBug::OwnCommitsIgnored => "own-commits-ignored",
             PlantedBug::AppliedBeforePrepared => "applied-before-prepared",
             PlantedBug::ReadsDoNotWait => "reads-do-not-wait",
             PlantedBug::IntentLostInCrash => "intent-lost-in-crash",
@@ -384,6 +388,7 @@ impl PlantedBug {
         match self {
             PlantedBug::ActorReused => Some(FaultKind::DiskLosses),
             PlantedBug::OldPrimaryAccepted => Some(FaultKind::FrozenLinks),
+            PlantedBug::OwnCommitsIgnored => Some(FaultKind::Partitions),
             _ => None,
         }
     }
@@ -400,6 +405,7 @@ impl PlantedBug {
         matches!(
             self,
             PlantedBug::ValidationSkipped
+                | PlantedBug::OwnCommitsIgnored
                 | PlantedBug::AppliedBeforePrepared
                 | PlantedBug::WaitCountsIntents
                 | PlantedBug::TimeoutReportedAsAbort

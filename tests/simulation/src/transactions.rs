@@ -159,7 +159,8 @@ impl World {
 
     /// Starts a request that has reached its node.
     pub(crate) fn begin_transaction(&mut self, node: usize, tag: Tag) {
-        let (id, levels) = (tag.0 & !TRANSACTION_TAG_BIT, self.levels());
+        let id = tag.0 & !TRANSACTION_TAG_BIT;
+        let levels = self.levels(id);
         let Some(Pipeline { address, started_at, steps, .. }) = self.transactions.in_progress.get_mut(&id)
         else {
             return;
@@ -198,7 +199,7 @@ impl World {
         if let (Program::ReadLedger { account }, true) = (program, self.is_serializable()) {
             self.mark_visible_transfers(account);
         }
-        let (key, levels) = (program::key_name(program.keys()[0]), self.levels());
+        let (key, levels) = (program::key_name(program.keys()[0]), self.levels(id));
         // Sometimes pipeline an expiry change after the command, to test that both can run as one
         // read-modify-write.
         let chained = match self.env.random.below(8) {
@@ -238,10 +239,13 @@ impl World {
         }
     }
 
-    fn levels(&self) -> Levels {
+    /// The levels of the request `id`. They vary in runs with fallbacks, because a node serializes the contended
+    /// transactions that have equal levels, which would hide their conflicts on keys that no replica validates.
+    fn levels(&self, id: u64) -> Levels {
         let quorum_mode = self.plan.transactions.map_or(QuorumMode::Strict, |settings| settings.quorum_mode);
         let level = if self.plan.is_active_active() { Consistency::LocalQuorum } else { Consistency::Quorum };
-        Levels { read: level, write: level, quorum_mode }
+        let writes_to_all = id.is_multiple_of(3) && !self.is_serializable() && !self.plan.is_active_active();
+        Levels { read: level, write: if writes_to_all { Consistency::All } else { level }, quorum_mode }
     }
 
     fn is_serializable(&self) -> bool {

@@ -9,7 +9,7 @@ const THREADS: usize = 2;
 
 /// Each bug, with the maximum number of seeds that may be tried before it is caught. `docs/simulation.md`
 /// lists how many seeds it actually takes to catch each one.
-const SEED_LIMITS: [(PlantedBug, u64); 51] = [
+const SEED_LIMITS: [(PlantedBug, u64); 52] = [
     (PlantedBug::AckBeforeApply, 20),
     (PlantedBug::NoReadRepair, 30),
     (PlantedBug::LastArrivalWins, 10),
@@ -46,6 +46,7 @@ const SEED_LIMITS: [(PlantedBug, u64); 51] = [
     (PlantedBug::RepairSkipsInvalidation, 20),
     (PlantedBug::AcceptanceAssumed, 60),
     (PlantedBug::ValidationSkipped, 20),
+    (PlantedBug::OwnCommitsIgnored, 2_000),
     (PlantedBug::AppliedBeforePrepared, 5),
     (PlantedBug::ReadsDoNotWait, 100),
     (PlantedBug::IntentLostInCrash, 100),
@@ -69,6 +70,7 @@ fn is_slow_to_catch(bug: PlantedBug) -> bool {
     match bug {
         PlantedBug::ClockCeilingForgotten
         | PlantedBug::OwnClockTrusted
+        | PlantedBug::OwnCommitsIgnored
         | PlantedBug::HintLostInCrash
         | PlantedBug::HintDroppedEarly
         | PlantedBug::DeadlineIgnored => true,
@@ -107,6 +109,8 @@ fn assert_caught(is_chosen: impl Fn(PlantedBug) -> bool) {
         // keys to have different replicas.
         let nodes = match bug {
             PlantedBug::ReadsDoNotWait => Some(8),
+            // The coordinator must not be a replica of the key, and its side of the partition needs fallbacks.
+            PlantedBug::OwnCommitsIgnored => Some(6),
             // This bug needs a failover. In a small cluster, a link that stalls is more likely to be a link
             // to a key's primary.
             PlantedBug::OldPrimaryAccepted => Some(3),

@@ -6,6 +6,7 @@ use gyre_storage::FsyncPolicy;
 use super::{RING_CHANGE_FAULTS, RunPlan, SimulationOptions, faults, good_network};
 use crate::fault::FaultKind;
 use crate::network::NetworkConditions;
+use crate::planted_bug::PlantedBug;
 use crate::queue::{MS, SECOND};
 use crate::random::{Random, mix};
 use crate::transactions::TransactionSettings;
@@ -59,6 +60,9 @@ impl RunPlan {
             ..plan
         };
         match random.below(100) {
+            _ if let Some(fault) = options.bug.and_then(PlantedBug::triggering_fault) => {
+                RunPlan { transactions: settings(QuorumMode::Sloppy, false), faults: vec![fault], ..plan }
+            }
             0..30 => RunPlan {
                 transactions: settings(random.pick(&[QuorumMode::Strict, QuorumMode::Sloppy]), true),
                 ..plan.with_one_fault_at_a_time(&mut random)

@@ -86,7 +86,7 @@ impl World {
             return;
         }
         self.transactions.last_id += 1;
-        let (id, mut levels) = (self.transactions.last_id, self.levels());
+        let (id, mut levels) = (self.transactions.last_id, self.levels(self.transactions.last_id));
         let (lines, effect) = self.pick_commands(address.node, id);
         let is_global = matches!(effect, Effect::ReadsGlobally);
         if is_global {

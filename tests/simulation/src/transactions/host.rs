@@ -296,7 +296,8 @@ impl Host for SimHost {
 
     /// Returns no receipt (the acknowledgment count for `WAIT`), because `SimShell` passes receipts directly
     /// to their checker.
-    async fn commit(&self, commit: CommitRequest) -> (Outcome, Option<Receipt>) {
+    async fn commit(&self, mut commit: CommitRequest) -> (Outcome, Option<Receipt>) {
+        commit.read_point.take_if(|_| self.bug == Some(PlantedBug::OwnCommitsIgnored));
         let started_at = self.time().mono.0;
         let chunk_count = commit.parts.iter().map(|part| part.unstaged_chunk_count()).sum();
         let outcome = self.execute_with_chunks(chunk_count, move |core, shell, now, tag| {

@@ -382,7 +382,7 @@ impl TransactionChecker {
     }
 
     /// Checks the final state of a run in which both sides of a network partition may have kept serving: no
-    /// acknowledged job or transfer is lost, and no transfer is partially applied.
+    /// acknowledged job, transfer or increment is lost, and no transfer is partially applied.
     pub(super) fn check_nothing_lost(&self, observed: &Observations) -> Verdict {
         let jobs_on_lists = self.id_set(observed.lists.iter().flatten());
         for (id, entry) in &self.entries {
@@ -419,6 +419,34 @@ impl TransactionChecker {
                 }
                 _ => {}
             }
+        }
+        if observed.accounts.is_empty() { Ok(()) } else { self.check_increments_add_up(observed) }
+    }
+
+    /// Checks the final balances that only `INCRBY` writes. They are counters, so they lose no increment in a partition.
+    fn check_increments_add_up(&self, observed: &Observations) -> Verdict {
+        for account in super::program::STRING_LEDGER_ACCOUNTS {
+            let (mut min, mut max) = (0, 0);
+            for (id, entry) in &self.entries {
+                let (delta, other_account) = match entry.program {
+                    Program::Transfer { from, to, amount } if from == account => (-amount, Some(to)),
+                    Program::Transfer { from, to, amount } if to == account => (amount, Some(from)),
+                    Program::Deposit { account: to, amount } if to == account => (amount, None),
+                    _ => continue,
+                };
+                let set_ledger = other_account.filter(|other| super::program::is_ledger_a_set(*other));
+                let is_in_ledger = set_ledger.map(|other| observed.accounts[other].1.contains(id));
+                match is_in_ledger.or(entry.required_visibility(Micros::MAX)) {
+                    Some(true) => (min, max) = (min + delta, max + delta),
+                    Some(false) => {}
+                    None => (min, max) = (min + delta.min(0), max + delta.max(0)),
+                }
+            }
+            let balance = observed.accounts[account].0;
+            ensure!(
+                (min..=max).contains(&balance),
+                "account {account} has balance {balance}, but its increments add up to {min}..={max}"
+            );
         }
         Ok(())
     }
