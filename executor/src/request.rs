@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use gyre_cluster::message::Levels;
-use gyre_commands::{CommandSpec, Flags, Handler, Traits};
+use gyre_commands::{CommandSpec, Flags, Handler, KeyFlags, Traits};
 use gyre_protocol::{OwnedArgs, Resp};
 use gyre_storage::KeyRef;
 use smallvec::SmallVec;
@@ -77,8 +77,11 @@ impl Transaction {
 
     /// Appends `command`, whose `arguments` must satisfy its arity.
     pub fn push(&mut self, command: &'static CommandSpec, arguments: OwnedArgs) {
-        let command_index = self.commands.len();
-        for (argument_index, _) in command.keys(arguments.args()) {
+        let (command_index, mut destination_index) = (self.commands.len(), None);
+        for (argument_index, key_flags) in command.keys(arguments.args()) {
+            if command_index == 0 && !key_flags.contains(KeyFlags::RO) {
+                destination_index.get_or_insert(self.keys.len());
+            }
             if self.keys.len() == self.keys.inline_size() {
                 self.keys.reserve(arguments.len() - argument_index);
             }
@@ -90,6 +93,10 @@ impl Transaction {
                 let ring_position = KeyRef::new(0, name).position;
                 self.keys.push(DeclaredKey { command_index, argument_index, ring_position });
             }
+        }
+        // The first key determines where the transaction runs, and the writers of a key should share a queue.
+        if let Some(index) = destination_index {
+            self.keys.swap(0, index);
         }
         self.flags |= TransactionFlags::of(command);
         if arguments.spilled_prefix.is_some() {
@@ -104,7 +111,8 @@ impl Transaction {
         &self.commands
     }
 
-    /// The keys that the commands name, in database `db`. A key may occur more than once.
+    /// The keys that the commands name, in database `db`. A key may occur more than once. If the first command
+    /// names a source before its destination, as `COPY` does, the destination is the first key.
     pub fn keys(&self, db: u8) -> impl ExactSizeIterator<Item = KeyRef<'_>> {
         self.keys.iter().map(move |key| KeyRef::at_position(db, self.name_of(key), key.ring_position))
     }
