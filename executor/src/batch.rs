@@ -57,6 +57,8 @@ const TOO_MANY_CONFLICTS: &str =
 pub(crate) struct Entry<H: Host> {
     pub(crate) host: H,
     pub(crate) request: Request,
+    /// The position of the request in its worker's order of arrival.
+    pub(crate) sequence: u64,
     /// The replies of the latest attempt, for the transactions that it has run.
     pub(crate) replies: Vec<Reply>,
     /// Charges the request's arguments to the memory budget while the request waits for another batch.
@@ -67,10 +69,16 @@ pub(crate) struct Entry<H: Host> {
 }
 
 impl<H: Host> Entry<H> {
-    pub(crate) fn new(host: H, request: Request, sender: oneshot::Sender<Vec<Reply>>) -> Entry<H> {
+    pub(crate) fn new(
+        host: H,
+        request: Request,
+        sequence: u64,
+        sender: oneshot::Sender<Vec<Reply>>,
+    ) -> Entry<H> {
         Entry {
             host,
             request,
+            sequence,
             replies: Vec::new(),
             queued_memory: None,
             reserved_latches: Vec::new(),

@@ -5,14 +5,14 @@
 //! A running batch holds a *latch* (a node-local advisory lock) on the keys that its requests name. A later
 //! request that needs a latched key is *deferred*: it waits for that batch, on that batch's worker, and then
 //! shares the next batch with the other waiting requests. Many requests for one key therefore cost one commit
-//! per round trip. Latches only avoid conflicts: the validation at the commit is what isolates transactions.
+//! per round trip. Requests start in their order of arrival, also if they are queued again, so later requests
+//! cannot starve them. Latches only avoid conflicts: the validation at the commit is what isolates transactions.
 //!
 //! A batch of [contended](crate::contention) requests also holds a *class latch*, for which all other contended
 //! requests wait. If the batch is slow, it releases that latch, and only requests for its keys keep waiting.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
-use std::cmp::Reverse;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -64,6 +64,8 @@ pub struct Executor<H: Host> {
     worker_index: usize,
     latches: Arc<KeyLatches>,
     awaited: Arc<AwaitedTransactions>,
+    /// The [`Entry::sequence`] of the next request.
+    next_sequence: Cell<u64>,
     /// The requests for the next batches. If there are any, a task has been spawned to form those batches.
     ready: RefCell<Vec<Entry<H>>>,
     /// The requests that wait for a latch of this worker, in their order of arrival.
@@ -101,6 +103,7 @@ impl<H: Host> Executor<H> {
             worker_index,
             latches,
             awaited,
+            next_sequence: Cell::new(0),
             ready: RefCell::default(),
             waiting: RefCell::default(),
             waiting_by_class: RefCell::default(),
@@ -200,7 +203,8 @@ impl<H: Host> Executor<H> {
             request.batching = request.batching.max(Batching::ByKey);
         }
         let (sender, replies) = oneshot::channel();
-        self.enqueue(Entry::new(host.clone(), request, sender));
+        let sequence = self.next_sequence.replace(self.next_sequence.get() + 1);
+        self.enqueue(Entry::new(host.clone(), request, sequence, sender));
         replies.await.expect("every request is finished before it is dropped")
     }
 
@@ -215,9 +219,9 @@ impl<H: Host> Executor<H> {
     /// Starts the ready requests whose keys are not latched, and defers the others.
     fn start_batches(self: &Rc<Self>) {
         let (mut classes, mut index_by_class) = (Vec::<(BatchClass, Vec<Entry<H>>)>::new(), HashMap::new());
-        // Start with the requests that were deferred most often. Otherwise a series of batches could keep
-        // latching the keys for which a request has been waiting.
-        self.ready.borrow_mut().sort_by_key(|entry| Reverse(entry.request.deferral_count));
+        // Start with the oldest requests. Otherwise later ones could keep latching the keys for which a request has
+        // been waiting, or keep filling its batch before it has run.
+        self.ready.borrow_mut().sort_unstable_by_key(|entry| entry.sequence);
         for entry in self.ready.take() {
             let class = class_of(&entry);
             let index = *index_by_class.entry(class).or_insert(classes.len());

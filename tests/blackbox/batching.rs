@@ -136,3 +136,38 @@ fn an_endless_contended_script_does_not_block_contended_scripts_on_other_keys() 
         assert_eq!(other.receive().unwrap(), Reply::Integer(1));
     }
 }
+
+/// A batch ends after a slow transaction, and its other requests are queued again. They must stay ahead of the requests
+/// that have arrived since.
+#[test]
+fn slow_transactions_on_one_key_run_in_their_order_of_arrival() {
+    const CLIENT_COUNT: i64 = 16;
+    const TRANSACTION_COUNT: i64 = 8 * CLIENT_COUNT;
+    let cluster = &Cluster::start_with(3, &["--workers", "1", "--request-timeout-ms", "60000"]);
+    let members = String::from_iter((0..3_000).map(|member| format!(" 1 {member:0100}")));
+    for source in 0..4 {
+        assert_eq!(cluster.client(0).run(&format!("ZADD z{source}{members}")), Reply::Integer(3_000));
+    }
+    let run_client = |index: i64| {
+        let mut client = cluster.client(usize::try_from(index % 3).unwrap());
+        let store = match index % 2 {
+            0 => format!("COPY z{} target REPLACE", index / 2 % 4),
+            _ => "ZRANGESTORE target z0 0 -1".to_owned(),
+        };
+        let (mut previous, mut overtakes_max) = (0, 0);
+        while previous < TRANSACTION_COUNT {
+            let lines = ["MULTI", &store, "INCR count", "EXEC"].map(String::from);
+            let replies = client.pipeline(&lines);
+            let Some(Reply::Array(results)) = replies.last() else { panic!("{replies:?}") };
+            let [_, Reply::Integer(count)] = results[..] else { panic!("{results:?}") };
+            (previous, overtakes_max) = (count, overtakes_max.max(count - previous - 1));
+        }
+        overtakes_max
+    };
+    let overtakes = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..CLIENT_COUNT).map(|index| scope.spawn(move || run_client(index))));
+        Vec::from_iter(threads.into_iter().map(|thread| thread.join().unwrap()))
+    });
+    // In a FIFO queue, each other client runs once between two transactions of a client.
+    assert!(overtakes.iter().all(|&count| count < 2 * CLIENT_COUNT), "{overtakes:?}");
+}
