@@ -85,8 +85,9 @@ pub struct SimulationReport {
     /// The numbers of transactions that were committed, were rejected, and ended with an unknown outcome, in
     /// this order.
     pub transaction_outcomes: [u64; 3],
-    /// Those of the rejected transactions that were sent to a stopped node.
-    pub transactions_on_stopped_nodes: u64,
+    /// Those of the rejected transactions that were sent to a stopped node, or that found no quorum in a run whose faults
+    /// can remove it.
+    pub transactions_without_quorum: u64,
     /// Transaction retries.
     pub transaction_retries: u64,
     /// Requests that the executor has forwarded to another node or worker.
@@ -193,7 +194,7 @@ impl SimulationReport {
         self.transaction_retries += other.transaction_retries;
         self.requests_forwarded += other.requests_forwarded;
         self.large_collection_reads += other.large_collection_reads;
-        self.transactions_on_stopped_nodes += other.transactions_on_stopped_nodes;
+        self.transactions_without_quorum += other.transactions_without_quorum;
         self.remote_key_calls += other.remote_key_calls;
         self.repair_sessions += other.repair_sessions;
         self.rows_repaired += other.rows_repaired;

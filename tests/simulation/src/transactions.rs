@@ -172,7 +172,7 @@ impl World {
             self.transactions.checker.begin(step.id, step.program, *started_at);
         }
         if self.nodes[node].process.is_none() {
-            self.report.transactions_on_stopped_nodes += steps.len() as u64;
+            self.report.transactions_without_quorum += steps.len() as u64;
             return self.end_transactions_on_node(node);
         }
         if let [Step { program, ref mut may_have_effect, .. }] = steps[..]
@@ -260,6 +260,10 @@ impl World {
         self.env.trace(format_args!("transaction {} replies {reply:?}", step.id));
         let status = if let Reply::Error(error) = reply {
             // Like a real client, the simulated one has only the text of the error.
+            let lacks_quorum = error.starts_with("UNAVAILABLE needed")
+                || error.starts_with("MISCONF the disk is full")
+                || *error == Failure::ClockUnverified.to_string();
+            self.report.transactions_without_quorum += u64::from(lacks_quorum && !self.env.has_latency_bound);
             match error.split(' ').next() {
                 Some("TIMEOUT") => step.status_without_result(),
                 Some("UNAVAILABLE" | "MISCONF") => TransactionStatus::Rejected,

@@ -128,9 +128,9 @@ fn transactions_are_atomic_under_any_fault() {
     let report = expect_pass(run_seeds(0..30, options, THREADS), options);
     println!("{report}");
     let [committed, rejected, outcome_unknown] = report.transaction_outcomes;
-    // The number of transactions that reach no running node depends only on the faults.
-    let failed = rejected - report.transactions_on_stopped_nodes + outcome_unknown;
-    assert!(committed > 30_000 && failed < committed / 7, "{failed} failed: {report}");
+    // The number of transactions that cannot reach a quorum depends only on the faults.
+    let failed = rejected - report.transactions_without_quorum + outcome_unknown;
+    assert!(committed > 30_000 && failed < committed / 40, "{failed} failed: {report}");
     assert!(report.requests_forwarded > 5_000 && report.large_collection_reads > 100, "{report}");
     assert!(report.remote_key_calls > 100 && report.applied_chunks > 100, "{report}");
 }
