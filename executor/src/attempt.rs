@@ -63,6 +63,9 @@ pub trait AttemptHost {
     /// Runs [`Coordinator::read`].
     fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> impl Future<Output = Outcome>;
 
+    /// Runs [`Coordinator::repair_replicas`].
+    fn repair_replicas(&self, key: KeyRef<'_>) -> impl Future<Output = Outcome>;
+
     /// Sends `request` to `node`, which passes it to [`Executor::serve_remote_key`](crate::Executor::serve_remote_key).
     /// Returns `None` if there is no response.
     fn call(&self, node: NodeId, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>>;
@@ -99,7 +102,7 @@ pub(crate) enum ReadSource {
     OneReplica,
     /// At the client's consistency level.
     ClientLevel,
-    /// Like `ClientLevel`, after a read at ALL that repairs every replica. A replica that is behind on one
+    /// Like `ClientLevel`, after a read that repairs every live replica. A replica that is behind on one
     /// key rejects the whole commit, and a quorum read might never repair it.
     AllReplicas,
 }
@@ -398,9 +401,8 @@ impl<S: Default> Attempt<S> {
         let is_local = host.inspect(|core| core.reads_locally(key));
         let key = with_read_projection(key, is_local);
         if self.read_source == ReadSource::AllReplicas {
-            // This read serves only to trigger read repair. It fails if a replica is down, which is harmless:
-            // the commit cannot use that replica.
-            host.read_replicas(key, Level::strict(Consistency::LocalAll)).await;
+            // If the repair fails, the next attempt repeats it.
+            host.repair_replicas(key).await;
         }
         match host.read_replicas(key, self.level()).await {
             Outcome::Record(record) => self.add_to_read_set(host, key, record),

@@ -152,6 +152,10 @@ impl AttemptHost for CommandContext {
             .execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, level))
     }
 
+    fn repair_replicas(&self, key: KeyRef<'_>) -> impl Future<Output = Outcome> {
+        self.worker().execute(|core, shell, now, tag| core.repair_replicas(shell, now, tag, key))
+    }
+
     async fn call(&self, node: NodeId, request: Vec<u8>) -> Option<Vec<u8>> {
         self.worker().wait_for_send_capacity(request.len()).await;
         rpc::call_encoded(self.worker(), node, request).await

@@ -46,7 +46,7 @@ use super::operation::{Action, AnyOperation, Operation, Origin, Response, Respon
 use super::replicas::Replicas;
 use super::shell::{ReadMode, Shell, Tag};
 use super::statistics::OperationClass;
-use crate::level::{Level, Quorum};
+use crate::level::{Consistency, Level, Quorum};
 use crate::message::{Message, Reason};
 use crate::outcome::{Failure, Outcome};
 use crate::ring::bit;
@@ -67,11 +67,23 @@ impl Coordinator {
         mode: ReadMode,
         level: impl Into<Level>,
     ) {
+        self.start_read(shell, now, tag, key, (mode, level.into()), Replicas::quorum);
+    }
+
+    fn start_read(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        key: KeyRef<'_>,
+        (mode, level): (ReadMode, Level),
+        choose_quorum: impl FnOnce(&Replicas, Consistency) -> Quorum,
+    ) {
         self.hot_keys.sample(now.mono, key, false);
-        let level @ Level { consistency, quorum_mode } = level.into();
+        let Level { consistency, quorum_mode } = level;
         let origin = Origin::Client { tag, class: OperationClass::Read, level: consistency };
         let replicas = self.env.replicas(key, consistency.scope(), quorum_mode);
-        let quorum = replicas.quorum(consistency);
+        let quorum = choose_quorum(&replicas, consistency);
         let mut replicas = replicas.for_read_or_delete(quorum);
         if let Some(failure) = self.admission_error(&replicas, quorum) {
             return self.report_without_receipt(shell, origin, Outcome::Failed(failure));

@@ -140,7 +140,7 @@ fn transactions_are_atomic_under_any_fault() {
 #[test]
 fn a_single_fault_during_a_ring_transition_neither_stalls_nor_reorders_commands() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
-    for seed in [168, 454, 2_688] {
+    for seed in [168, 454, 2_688, 7_570] {
         let report = expect_pass(run_seed(seed, options), options);
         assert!(report.ring_decisions >= 6 && report.faults_injected >= 4, "{report}");
     }

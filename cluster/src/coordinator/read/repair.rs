@@ -5,13 +5,35 @@ use std::time::Duration;
 use gyre_storage::{KeyRef, Record, RecordBuilder};
 
 use super::{ReadPhase, ReadRound, ReplicaReply};
+use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
-use crate::coordinator::shell::{CompletionTag, Shell};
-use crate::level::QuorumStatus;
+use crate::coordinator::shell::{CompletionTag, ReadMode, Shell, Tag};
+use crate::level::{Consistency, Level, Quorum, QuorumStatus};
 use crate::message::{Message, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Failure;
 use crate::ring::bit;
+use crate::time::Now;
+
+impl Coordinator {
+    /// Reads `key` from all its available replicas in this datacenter, so that read repair makes them equal. The
+    /// outcome is that of [`Coordinator::read`]. Fails at once if a replica is down and a quorum read would contact
+    /// all the others anyway.
+    pub fn repair_replicas(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
+        let read = (ReadMode::Record, Level::strict(Consistency::LocalAll));
+        self.start_read(shell, now, tag, key, read, |replicas, all| {
+            let (all, available) = (replicas.quorum(all), replicas.complete_owners());
+            let majority = replicas.quorum(Consistency::Quorum);
+            let is_spare =
+                |index| available & bit(index) != 0 && majority.is_met_with(available & !bit(index));
+            if !all.is_met_with(available) && (0..replicas.len()).any(is_spare) {
+                Quorum::of(available, available.count_ones() as usize)
+            } else {
+                all
+            }
+        });
+    }
+}
 
 /// The time that a healthy cluster takes to apply a shipped write, in addition to the one-way delay.
 const SHIPPING_TIME: Duration = Duration::from_millis(100);

@@ -356,6 +356,30 @@ fn a_vote_is_recovered_during_a_transition_if_the_only_acceptor_of_a_joint_quoru
     assert_eq!((write_conflict(&harness), harness.shell.record), (None, Some(row)));
 }
 
+/// Nodes 1 and 2 form a joint quorum, so a quorum read would not repair node 4.
+#[test]
+fn a_repair_of_all_replicas_reaches_the_live_ones_while_another_is_down() {
+    let mut harness = joint_harness([1, 2, 3]);
+    let record = super::value(5, b"new");
+    harness.shell.record = Some(record.clone());
+    harness.disconnect(3);
+    let (tag, key) = (harness.tag(), harness.key.clone());
+    harness.core.repair_replicas(&mut harness.shell, harness.now, tag, KeyRef::new(0, key.as_bytes()));
+    let mut is_repaired = false;
+    for _ in 0..10 {
+        for (node, stored) in [(2, &record), (4, &Record::ABSENT)] {
+            if let Some((_, message)) = harness.pending_requests(node).first() {
+                is_repaired |=
+                    node == 4 && matches!(message, Message::Apply { .. } | Message::MergeRows { .. });
+                harness.reply_as_replica(node, stored);
+            }
+        }
+        harness.advance_ms(5);
+    }
+    assert!(is_repaired);
+    assert_eq!(harness.outcome(tag), Outcome::Record(record));
+}
+
 #[test]
 fn the_primary_during_a_transition_is_a_replica_in_both_rings() {
     let mut harness = joint_harness([3, 1, 2]);

@@ -230,6 +230,11 @@ impl AttemptHost for SimHost {
         &self.store
     }
 
+    async fn repair_replicas(&self, key: KeyRef<'_>) -> Outcome {
+        let key = KeyBuf::of(key);
+        self.execute(move |core, shell, now, tag| core.repair_replicas(shell, now, tag, key.key())).await
+    }
+
     async fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> Outcome {
         let key = KeyBuf::of(key);
         let outcome = self
