@@ -271,6 +271,7 @@ fn transaction_seeds_that_once_failed_pass() {
     let seeds = [
         1_185,  // A transaction gave up while it was waiting for older ones.
         7_587,  // The retries of a read-modify-write overflowed the stack.
+        9_420,  // A read gave up while a committed transaction was being applied.
         9_623,  // A transaction yielded in a busy loop.
         13_017, // A resumed node honored an old priority claim.
         13_947, // A bulk write starved.

@@ -432,6 +432,21 @@ fn a_read_keeps_waiting_for_a_slow_transaction_that_has_reached_its_second_phase
 }
 
 #[test]
+fn a_read_keeps_waiting_while_the_rows_of_a_slow_transaction_are_applied() {
+    let mut harness = prepared_harness();
+    harness.receive_peer_read(Level::strict(QUORUM));
+    harness.advance_ms(900);
+    harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
+    harness.advance_ms(900);
+    assert_eq!(harness.responses(), []);
+    harness.commit_batch();
+    assert!(matches!(
+        harness.responses()[..],
+        [Message::Voted { .. }, Message::Found { .. } | Message::DigestReply { .. }]
+    ));
+}
+
+#[test]
 fn a_participant_soon_recovers_a_transaction_whose_recovery_by_another_node_does_not_finish() {
     let mut harness = prepared_harness();
     harness.receive_paxos(3, 5, PaxosRequest::RequestPromise(Ballot::ZERO.next(3)));

@@ -142,9 +142,11 @@ impl CoordinatorState {
         let reply = self.start_write(shell, id, requester, |entry| {
             match request {
                 PaxosRequest::RequestPromise(ballot) => entry.recovery.postpone_for(ballot, now),
-                // The commit is making progress, so its second phase gets a timeout of its own. Otherwise a
+                // The commit is making progress, so each further phase gets a timeout of its own. Otherwise a
                 // few slow disk writes in a row would fail the operations that wait for the transaction.
-                PaxosRequest::AcceptCommit { .. } if now < entry.recovery.in_doubt_at => {
+                PaxosRequest::AcceptCommit { .. } | PaxosRequest::Decide(Decision::Commit)
+                    if now < entry.recovery.in_doubt_at =>
+                {
                     entry.recovery.in_doubt_at = entry.recovery.in_doubt_at.max(in_doubt_at);
                 }
                 _ => {}
