@@ -417,33 +417,21 @@ fn a_ring_transition_waits_for_an_intent_that_was_prepared_under_an_earlier_ring
 }
 
 #[test]
-fn a_read_keeps_waiting_for_a_slow_transaction_that_has_reached_its_second_phase() {
-    let mut harness = prepared_harness();
-    harness.receive_peer_read(Level::strict(QUORUM));
-    harness.advance_ms(900);
-    harness.receive_paxos(2, 5, PaxosRequest::AcceptCommit { is_decisive: true });
-    harness.advance_ms(900);
-    assert_eq!(harness.responses(), []);
-    harness.commit_batch();
-    assert!(matches!(
-        harness.responses()[..],
-        [Message::Voted { .. }, Message::Found { .. } | Message::DigestReply { .. }]
-    ));
-}
-
-#[test]
-fn a_read_keeps_waiting_while_the_rows_of_a_slow_transaction_are_applied() {
-    let mut harness = prepared_harness();
-    harness.receive_peer_read(Level::strict(QUORUM));
-    harness.advance_ms(900);
-    harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
-    harness.advance_ms(900);
-    assert_eq!(harness.responses(), []);
-    harness.commit_batch();
-    assert!(matches!(
-        harness.responses()[..],
-        [Message::Voted { .. }, Message::Found { .. } | Message::DigestReply { .. }]
-    ));
+fn a_read_keeps_waiting_while_a_slow_transaction_is_decided_or_applied() {
+    for request in [PaxosRequest::AcceptCommit { is_decisive: true }, PaxosRequest::Decide(Decision::Commit)]
+    {
+        let mut harness = prepared_harness();
+        harness.receive_peer_read(Level::strict(QUORUM));
+        harness.advance_ms(900);
+        harness.receive_paxos(2, 5, request);
+        harness.advance_ms(900);
+        assert_eq!(harness.responses(), []);
+        harness.commit_batch();
+        assert!(matches!(
+            harness.responses()[..],
+            [Message::Voted { .. }, Message::Found { .. } | Message::DigestReply { .. }]
+        ));
+    }
 }
 
 #[test]
