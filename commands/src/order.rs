@@ -16,22 +16,22 @@ pub(crate) fn scan(elements: &Elements, kind: ElementKind) -> ElementScan {
     let mut sorted = match kind {
         ElementKind::SortedSet => return elements.scan_by_score(0..usize::MAX),
         ElementKind::Hash | ElementKind::Set if is_small(elements, kind) => {
-            Vec::from_iter(elements.iter(kind, 0))
+            Vec::with_capacity(elements.len(kind))
         }
         _ => return elements.scan(kind, 0..usize::MAX),
     };
+    sorted.extend(elements.iter(kind, 0).cloned());
     if kind == ElementKind::Hash {
-        sorted.sort_by_cached_key(|field| {
-            let attributes = field.attributes();
-            (attributes.created_at.unwrap_or(field.version.hlc), attributes.position)
-        });
+        sorted.sort_by_cached_key(Element::insertion_order);
     } else if sorted.iter().all(|member| parse_integer(member.name()).is_some()) {
         sorted.sort_by_cached_key(|member| parse_integer(member.name()));
     } else {
         // A member is never rewritten, so its version tells which write has added it.
-        sorted.sort_by_cached_key(|member| (member.version.hlc, member.name()));
+        sorted.sort_by(|one, other| {
+            one.version.hlc.cmp(&other.version.hlc).then_with(|| one.name().cmp(other.name()))
+        });
     }
-    Vec::from_iter(sorted.into_iter().cloned()).into()
+    sorted.into()
 }
 
 /// The elements for a copy of a collection, in the order of their IDs. A small hash is renumbered, because all fields

@@ -455,7 +455,11 @@ impl Elements {
     /// has no meaning.
     pub(crate) fn prefetch(&self) -> usize {
         let elements = self.live.root_items().iter().take(PREFETCH_ELEMENTS_MAX);
-        elements.fold(self.bytes, |sum, element| sum ^ element.id.kind as usize)
+        let flags = usize::from(self.is_paged() ^ self.is_rewritten() ^ self.expiry_override.is_some());
+        let header = self.bytes ^ self.live_counts.iter().sum::<usize>() ^ flags;
+        elements.fold(header, |sum, element| {
+            sum ^ element.id.kind as usize ^ element.content.first().map_or(0, |byte| usize::from(*byte))
+        })
     }
 
     /// The collection's type; `None` if no element is live.

@@ -49,19 +49,29 @@ impl Element {
     }
 
     /// The name of a hash field, or of a set or sorted set member. It is empty for a list element.
+    #[inline]
     pub fn name(&self) -> &[u8] {
         split_content(&self.content).map_or(&[], |(name, _)| name)
     }
 
     /// The value of a hash field or list element, or the [encoded](encode_score) score of a sorted set
     /// member. It is empty for a set member.
+    #[inline]
     pub fn value(&self) -> &[u8] {
         split_content(&self.content).map_or(&[], |(_, value)| value)
     }
 
     /// The attributes of a hash field. Other elements have the default.
+    #[inline]
     pub fn attributes(&self) -> FieldAttributes {
         FieldAttributes::split(&self.content).unwrap_or_default().0
+    }
+
+    /// The sort key that lists the fields of a small hash in the order in which they were added.
+    #[inline]
+    pub fn insertion_order(&self) -> (Hlc, u16) {
+        let attributes = self.attributes();
+        (attributes.created_at.unwrap_or(self.version.hlc), attributes.position)
     }
 
     /// Whether this is a hash field that has expired by `now`.
@@ -91,6 +101,7 @@ impl Element {
     }
 
     /// The score of a member of a sorted set.
+    #[inline]
     pub fn score(&self) -> f64 {
         self.value().try_into().map_or(0.0, |encoded_score| decode_score(u64::from_be_bytes(encoded_score)))
     }
@@ -128,7 +139,16 @@ impl Item for (ElementId, Version) {
 }
 
 /// Splits an element's content into name and value.
+#[inline]
 pub(super) fn split_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
+    match content {
+        // The common case: no attributes, and a name whose length takes one byte.
+        [name_len @ ..0x80, rest @ ..] => rest.split_at_checked(usize::from(*name_len)),
+        _ => split_any_content(content),
+    }
+}
+
+fn split_any_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (name_len, name_and_value) = varint::take(FieldAttributes::split(content)?.1)?;
     name_and_value.split_at_checked(usize::try_from(name_len).ok()?)
 }
@@ -162,7 +182,9 @@ impl ScoreIndex {
 
     /// Counts the members for which `is_before(score, name)` is true. They must precede all other members.
     pub fn rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
-        self.0.partition_point(|ScoredMember(member)| is_before(member.score(), member.name()))
+        self.0.partition_point(|ScoredMember(member)| {
+            is_before(decode_score(member.encoded_score()), member.name())
+        })
     }
 }
 
@@ -185,12 +207,14 @@ impl Key for ScoredMember {
 }
 
 impl Ord for ScoredMember {
+    #[inline]
     fn cmp(&self, other: &ScoredMember) -> Ordering {
         self.0.cmp_by_score(&other.0)
     }
 }
 
 impl PartialOrd for ScoredMember {
+    #[inline]
     fn partial_cmp(&self, other: &ScoredMember) -> Option<Ordering> {
         Some(self.cmp(other))
     }

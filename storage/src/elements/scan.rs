@@ -23,6 +23,7 @@ enum Order {
     Id(Cursor<Element>),
     Score(Cursor<ScoredMember>),
     Spooled(Spool),
+    Listed(std::vec::IntoIter<Element>),
 }
 
 impl ElementScan {
@@ -34,14 +35,15 @@ impl ElementScan {
     /// Makes the scan run from the last element to the first if `is_reversed` is set.
     #[must_use]
     pub fn reversed_if(self, is_reversed: bool) -> ElementScan {
-        debug_assert!(!matches!(self.order, Order::Spooled(_)));
+        debug_assert!(matches!(self.order, Order::Id(_) | Order::Score(_)));
         ElementScan { is_reversed, ..self }
     }
 }
 
+/// For a few elements, because a clone of the scan copies them.
 impl From<Vec<Element>> for ElementScan {
     fn from(elements: Vec<Element>) -> ElementScan {
-        ElementScan { order: Order::Spooled(elements.into()), is_reversed: false }
+        ElementScan { order: Order::Listed(elements.into_iter()), is_reversed: false }
     }
 }
 
@@ -52,6 +54,7 @@ impl Iterator for ElementScan {
     fn next(&mut self) -> Option<Element> {
         match (&mut self.order, self.is_reversed) {
             (Order::Spooled(spool), _) => spool.next(),
+            (Order::Listed(elements), _) => elements.next(),
             (Order::Id(cursor), false) => cursor.next(),
             (Order::Id(cursor), true) => cursor.next_back(),
             (Order::Score(cursor), false) => cursor.next().map(|member| member.0),
@@ -62,6 +65,7 @@ impl Iterator for ElementScan {
     fn size_hint(&self) -> (usize, Option<usize>) {
         match &self.order {
             Order::Spooled(spool) => spool.size_hint(),
+            Order::Listed(elements) => elements.size_hint(),
             Order::Id(cursor) => cursor.size_hint(),
             Order::Score(cursor) => cursor.size_hint(),
         }

@@ -36,7 +36,7 @@ impl Spool {
         let (mut buffer, mut bytes) = (Vec::new(), 0);
         while bytes <= space.buffer_bytes() {
             let Some(element) = elements.next() else {
-                return buffer.into();
+                return Spool { len: buffer.len(), block: Arc::new(buffer), ..Spool::default() };
             };
             bytes += element.memory_bytes();
             buffer.push(element);
@@ -57,12 +57,6 @@ impl Spool {
             }
         }
         spool
-    }
-}
-
-impl From<Vec<Element>> for Spool {
-    fn from(elements: Vec<Element>) -> Spool {
-        Spool { len: elements.len(), block: Arc::new(elements), ..Spool::default() }
     }
 }
 
