@@ -40,15 +40,15 @@ pub fn to_payload(key: &KeyView) -> Option<Vec<u8>> {
 pub(crate) fn long_dump_reply(key: KeyView) -> Option<LongReply> {
     let (mut unmeasured_parts, mut unwritten_parts) = (parts(key.clone()), parts(key)?);
     let mut writer = PayloadWriter::default();
-    Some(LongReply::new(move |out, _| {
+    Some(LongReply::new(move |out, _, bytes_max| {
         if let Some(parts) = &mut unmeasured_parts {
-            if !fills_piece(parts.map(|part| writer.measure(&part))) {
+            if !fills_piece(parts.map(|part| writer.measure(&part)), bytes_max) {
                 out.extend_from_slice(format!("${}\r\n", writer.payload_bytes()).as_bytes());
                 unmeasured_parts = None;
             }
             return false;
         }
-        let is_last = !fills_piece(unwritten_parts.by_ref().map(|part| writer.write(out, &part)));
+        let is_last = !fills_piece(unwritten_parts.by_ref().map(|part| writer.write(out, &part)), bytes_max);
         if is_last {
             writer.finish(out);
             out.extend_from_slice(b"\r\n");
@@ -59,11 +59,11 @@ pub(crate) fn long_dump_reply(key: KeyView) -> Option<LongReply> {
 
 /// Consumes the sizes of parts until they fill a piece of a long reply, and returns whether they did. An element takes
 /// much less space in a payload than in memory, so these pieces are smaller than usual.
-fn fills_piece(mut sizes: impl Iterator<Item = usize>) -> bool {
+fn fills_piece(mut sizes: impl Iterator<Item = usize>, bytes_max: usize) -> bool {
     let mut bytes = 0;
     sizes.any(|size| {
         bytes += size;
-        bytes >= PIECE_BYTES / 4
+        bytes >= bytes_max / 4
     })
 }
 
@@ -284,7 +284,7 @@ mod tests {
             (long_dump_reply(keys.key_view(b"copy")).unwrap(), Vec::new(), false);
         while !is_last {
             let mut piece = Vec::new();
-            is_last = reply.write_piece(&mut piece, gyre_protocol::Resp::Two);
+            is_last = reply.write_piece(&mut piece, gyre_protocol::Resp::Two, PIECE_BYTES);
             assert!(piece.len() <= PIECE_BYTES);
             pieces.extend(piece);
         }

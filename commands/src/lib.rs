@@ -68,7 +68,7 @@ pub use hash::subkeys::NamedFields;
 pub use key_view::{CommandEnv, End, KeyView, actor, datacenter_of, with_datacenter};
 pub use keyspace::{DynKeyspace, Keyspace, Pair, finish_reply};
 pub use multi_key::{Combiner, KeyPositions, MultiKeyHandler, MultiKeyResult, NewCollection};
-pub use range_reply::{LongReply, QueryReply, RangeReply, has_deferred_part};
+pub use range_reply::{LongReply, PIECE_BYTES, QueryReply, RangeReply, has_deferred_part};
 pub use replace::replace_args;
 pub use sort::{SortLookup, SortOptions};
 pub use spec::{CommandSpec, Flags, Handler, KeyEnv, KeyFlags, KeyOp, ServerCommand, Traits};

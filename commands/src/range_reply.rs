@@ -10,17 +10,19 @@ use gyre_protocol::{Reply, Resp, Writer};
 use gyre_storage::{Element, ElementScan};
 use itertools::Itertools;
 
-/// The approximate size of a piece, in bytes. A reply that takes more memory than this is long.
-pub(crate) const PIECE_BYTES: usize = 256 << 10;
+/// The approximate maximum size of a piece, in bytes. A reply that takes more memory than this is long.
+pub const PIECE_BYTES: usize = 256 << 10;
 
-/// Appends a piece to the buffer, and returns whether it was the last one.
-type WritePiece = dyn FnMut(&mut Vec<u8>, Resp) -> bool + Send;
+/// See [`LongReply::write_piece`].
+type WritePiece = dyn FnMut(&mut Vec<u8>, Resp, usize) -> bool + Send;
 
 /// A reply that is encoded in pieces.
 pub struct LongReply(Box<WritePiece>);
 
 impl LongReply {
-    pub(crate) fn new(write_piece: impl FnMut(&mut Vec<u8>, Resp) -> bool + Send + 'static) -> LongReply {
+    pub(crate) fn new(
+        write_piece: impl FnMut(&mut Vec<u8>, Resp, usize) -> bool + Send + 'static,
+    ) -> LongReply {
         LongReply(Box::new(write_piece))
     }
 
@@ -54,19 +56,20 @@ impl LongReply {
     /// `items`, preceded by the header that `write_header` derives from their number.
     fn sequence(mut items: VecDeque<LongReply>, write_header: fn(&mut Writer<'_>, usize)) -> LongReply {
         let mut unwritten_len = Some(items.len());
-        LongReply::new(move |out, resp| {
+        LongReply::new(move |out, resp, bytes_max| {
             unwritten_len.take().into_iter().for_each(|len| write_header(&mut Writer::new(out, resp), len));
-            while out.len() < PIECE_BYTES && items.pop_front_if(|item| item.write_piece(out, resp)).is_some()
-            {
-            }
+            while out.len() < bytes_max
+                && items.pop_front_if(|item| item.write_piece(out, resp, bytes_max)).is_some()
+            {}
             items.is_empty()
         })
     }
 
-    /// Appends the next piece, which may be empty, to `out`. Returns whether it was the last one. May block, and must be
-    /// called within [`gyre_storage::with_page_reads`].
-    pub fn write_piece(&mut self, out: &mut Vec<u8>, resp: Resp) -> bool {
-        self.0(out, resp)
+    /// Appends the next piece, which may be empty, to `out`. The piece ends with the element that fills `out` to
+    /// `bytes_max`. Returns whether it was the last one. May block, and must be called within
+    /// [`gyre_storage::with_page_reads`].
+    pub fn write_piece(&mut self, out: &mut Vec<u8>, resp: Resp, bytes_max: usize) -> bool {
+        self.0(out, resp, bytes_max)
     }
 }
 
@@ -82,7 +85,7 @@ pub fn has_deferred_part(reply: &Reply) -> bool {
 
 impl From<Reply> for LongReply {
     fn from(reply: Reply) -> LongReply {
-        LongReply::new(move |out, resp| {
+        LongReply::new(move |out, resp, _| {
             reply.write(&mut Writer::new(out, resp));
             true
         })
@@ -95,8 +98,8 @@ impl From<RangeReply> for LongReply {
         match reply.0 {
             Shape::Range(range) => {
                 let mut rest = Some(range);
-                LongReply::new(move |out, resp| {
-                    rest = rest.take().and_then(|rest| rest.write_piece(out, resp));
+                LongReply::new(move |out, resp, bytes_max| {
+                    rest = rest.take().and_then(|rest| rest.write_piece(out, resp, bytes_max));
                     rest.is_none()
                 })
             }
@@ -252,8 +255,7 @@ impl ElementRange {
     }
 
     /// Appends the next piece of the encoded reply to `out`. Returns the rest of the reply, if any.
-    fn write_piece(mut self, out: &mut Vec<u8>, resp: Resp) -> Option<ElementRange> {
-        let bytes_max = out.len() + PIECE_BYTES;
+    fn write_piece(mut self, out: &mut Vec<u8>, resp: Resp, bytes_max: usize) -> Option<ElementRange> {
         if !std::mem::replace(&mut self.is_header_written, true) {
             let (writer, len) = (&mut Writer::new(out, resp), self.elements.len());
             match self.format {
@@ -302,8 +304,8 @@ mod tests {
                     (Some(LongReply::from(reply.clone())), Vec::new(), Vec::new());
                 while rest.is_some() {
                     let start = pieces.len();
-                    rest.take_if(|rest| rest.write_piece(&mut pieces, resp));
-                    assert!(pieces.len() - start < PIECE_BYTES + 300);
+                    rest.take_if(|rest| rest.write_piece(&mut pieces, resp, start + 10_000));
+                    assert!(pieces.len() - start < 10_300);
                 }
                 reply.into_reply().write(&mut Writer::new(&mut whole, resp));
                 assert!(pieces == whole, "{format:?} in {resp:?}");

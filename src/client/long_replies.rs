@@ -136,6 +136,7 @@ async fn send_pieces(
         cx.connections().with_session(cx.worker(), connection.index, |session, _| {
             session.pipeline.write_piece(&piece, cursor == 0);
         });
+        drop(piece);
         if cursor == 0 {
             return done;
         }
@@ -202,11 +203,11 @@ pub async fn serve(worker: &Rc<Worker>, cursors: &ReplyCursors, request: &[&[u8]
             let query = Query { command: find_collection_command(name)?, key, args };
             let reply = run_query(worker, db, Level::from_byte(level)?, query).await;
             match reply.unwrap_or_else(|error| QueryReply::Whole(error.into())) {
-                QueryReply::Long(reply) => next_piece((*reply).into(), is_resp3).await?,
-                QueryReply::Whole(reply) => next_piece(reply.into(), is_resp3).await?,
+                QueryReply::Long(reply) => next_piece(cursors, (*reply).into(), is_resp3).await?,
+                QueryReply::Whole(reply) => next_piece(cursors, reply.into(), is_resp3).await?,
             }
         }
-        [READ_RANGE, NEXT, id, &[is_resp3]] => next_piece(take(id)?, is_resp3).await?,
+        [READ_RANGE, NEXT, id, &[is_resp3]] => next_piece(cursors, take(id)?, is_resp3).await?,
         [READ_RANGE, CLOSE, id] => take(id).map(|_| (Vec::new(), None))?,
         _ => return None,
     };
@@ -235,10 +236,15 @@ async fn run_query(
     .await?
 }
 
-async fn next_piece(mut reply: LongReply, is_resp3: u8) -> Option<(Vec<u8>, Option<LongReply>)> {
+async fn next_piece(
+    cursors: &ReplyCursors,
+    mut reply: LongReply,
+    is_resp3: u8,
+) -> Option<(Vec<u8>, Option<LongReply>)> {
+    let (bytes_max, _in_progress) = cursors.begin_piece();
     let read = move || {
         let (mut piece, resp) = (Vec::new(), if is_resp3 == 0 { Resp::Two } else { Resp::Three });
-        let is_last = with_page_reads(|| reply.write_piece(&mut piece, resp)).ok()?;
+        let is_last = with_page_reads(|| reply.write_piece(&mut piece, resp, bytes_max)).ok()?;
         Some((piece, (!is_last).then_some(reply)))
     };
     blocking(read).await

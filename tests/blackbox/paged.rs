@@ -485,6 +485,17 @@ fn a_bitmap_larger_than_the_memory_is_counted_and_searched_in_bounded_memory() {
 }
 
 #[test]
+fn many_concurrent_long_replies_use_bounded_memory() {
+    const LEN: usize = 1_500;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    fill(&mut cluster.client(0), "RPUSH list", 0..LEN, value);
+    let mut clients = Vec::from_iter((0..200).map(|_| cluster.client(0)));
+    clients.iter_mut().for_each(|client| client.send_raw(&encode_line("LRANGE list 0 -1")).unwrap());
+    clients.iter_mut().for_each(|client| assert_values(client.receive().unwrap(), 0..LEN));
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
 fn a_pop_of_many_large_elements_does_not_hold_them_in_memory() {
     const LEN: usize = 400;
     let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
