@@ -68,7 +68,8 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
     match op {
         KeyOp::Get => value_reply(&cx.read_summary(db, key).await?, cx.now()),
         KeyOp::Read { needs_value: true, reply } => {
-            let (record, now) = (cx.read_summary(db, key).await?, cx.now());
+            let (record, now) =
+                (crate::keyspace::DynKeyspace::read_string_in_place(cx, key).await?, cx.now());
             if !record.is_paged() {
                 return reply(&record, args, now);
             }

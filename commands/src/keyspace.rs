@@ -191,6 +191,9 @@ pub trait DynKeyspace: Environment {
     fn read<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
     fn read_summary<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
     fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
+    /// Reads `key` for a command that returns only a part or a property of its string. Does not fetch a long string
+    /// from another node, but fails with [`CommandError::NeedsOffload`], because a transaction moves to that node.
+    fn read_string_in_place<'a>(&'a self, key: &'a [u8]) -> Boxed<'a, Record>;
     fn peek<'a>(&'a self, db: u8, key: &'a [u8]) -> LocalBoxFuture<'a, Option<Record>>;
     fn write<'a>(
         &'a self,
@@ -222,6 +225,18 @@ impl<K: Keyspace> DynKeyspace for K {
 
     fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record> {
         Box::pin(Keyspace::read_metadata(self, db, key))
+    }
+
+    fn read_string_in_place<'a>(&'a self, key: &'a [u8]) -> Boxed<'a, Record> {
+        Box::pin(async move {
+            if self.is_in_transaction() {
+                return Keyspace::read_summary(self, self.db(), key).await;
+            }
+            match self.read_elements(key, || None).await {
+                Err(CommandError::Cluster(Failure::LargeCollection)) => Err(CommandError::NeedsOffload),
+                result => result,
+            }
+        })
     }
 
     fn peek<'a>(&'a self, db: u8, key: &'a [u8]) -> LocalBoxFuture<'a, Option<Record>> {

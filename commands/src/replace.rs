@@ -2,7 +2,7 @@
 //! `COPY`, `SORT … STORE` and similar commands. Clients cannot call it directly.
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, ElementId, ElementKind, UnixMillis, Version};
+use gyre_storage::{CHUNK_BYTES, Element, ElementId, ElementKind, Record, UnixMillis, Version};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::collection::CollectionCommand;
@@ -82,6 +82,27 @@ fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     Ok(Reply::Ok)
 }
 
+/// Whether a string of `len` bytes that is computed from `sources` must be written to `key` by
+/// [`BulkWrite::replace_with_string`], because it is too long to assemble. Sources without chunks are already in memory.
+pub(crate) fn needs_bulk_write(cx: &dyn DynKeyspace, key: &[u8], len: usize, sources: &[Record]) -> bool {
+    len > cx.spill_space().buffer_bytes()
+        && sources.iter().filter_map(Record::elements).any(|elements| elements.len(ElementKind::Chunk) > 0)
+        && limits::check_collection(key, len.div_ceil(CHUNK_BYTES)).is_ok()
+}
+
+/// Applies `write` to the key `to`, and returns `true`, unless `only_if_absent` is set and the key exists.
+pub(crate) async fn write_bulk_if(
+    cx: &dyn DynKeyspace,
+    to: (u8, &[u8]),
+    only_if_absent: bool,
+    write: BulkWrite,
+) -> Result<bool, CommandError> {
+    if only_if_absent && cx.read_metadata(to.0, to.1).await?.is_live(cx.now()) {
+        return Ok(false);
+    }
+    cx.write_bulk(to.0, to.1, write).await.map(|()| true)
+}
+
 /// Replaces the value of a key with `collection`. `to` consists of the database number and the key. If
 /// `only_if_absent` is true and the key exists, leaves the key unchanged and returns `false`.
 ///
@@ -110,13 +131,7 @@ pub(crate) async fn replace(
         Ok(spare_bytes.map(|_| replace_args(only_if_absent, expiry, inline_collection.clone())))
     });
     let Some(args) = inline_args.await? else {
-        if only_if_absent && cx.read_metadata(to.0, to.1).await?.is_live(cx.now()) {
-            return Ok(false);
-        }
-        return cx
-            .write_bulk(to.0, to.1, BulkWrite::replace(collection.elements, expiry))
-            .await
-            .map(|()| true);
+        return write_bulk_if(cx, to, only_if_absent, BulkWrite::replace(collection.elements, expiry)).await;
     };
     drop(collection);
     let footprint = Footprint::default();

@@ -1,6 +1,7 @@
 //! Helpers that read the values of keys, and convert the results of read-modify-writes into replies.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use gyre_protocol::Reply;
 use gyre_storage::{ChunkedString, ElementKind, Elements, Record, UnixMillis, ValueView};
@@ -27,11 +28,9 @@ pub fn string_len(record: &Record, now: UnixMillis) -> usize {
 
 /// The size in bytes of the value that a client would read from `record` at `now`.
 pub fn value_bytes(record: &Record, now: UnixMillis) -> usize {
-    match record.view(now) {
-        None => 0,
-        Some(ValueView::Bytes(bytes)) => bytes.len(),
-        Some(ValueView::Integer(number)) => number.to_string().len(),
-        Some(ValueView::Elements(_)) => record.elements().map_or(0, Elements::bytes),
+    match record.collection_kind(now) {
+        None => string_len(record, now),
+        Some(_) => record.elements().map_or(0, Elements::bytes),
     }
 }
 
@@ -77,6 +76,11 @@ pub(crate) fn with_string<R>(
         Some(text) => Ok(inspect(Some(text))),
         None => Ok(inspect(string_of(record, now)?.as_deref().map(ChunkedString::from))),
     }
+}
+
+/// The bytes in `range` of the string in `record`; empty if there is no string. May read pages.
+pub(crate) fn substring(record: &Record, now: UnixMillis, range: Range<usize>) -> Vec<u8> {
+    with_string(record, now, |text| text.unwrap_or_default().get(range).into_owned()).unwrap_or_default()
 }
 
 /// Reads the collection at `key`.

@@ -211,7 +211,7 @@ fn commands_that_would_expand_sparse_strings_beyond_the_budget_are_rejected() {
     for key in keys.split_whitespace() {
         assert_eq!(client.run(&format!("SETRANGE {key} {} x", 500 * MIB)), integer_reply(500 * MIB + 1));
     }
-    for line in ["DUMP 0".into(), "COPY 0 d".into(), format!("BITOP OR d{keys}"), format!("MGET{keys}")] {
+    for line in ["DUMP 0".into(), format!("MGET{keys}")] {
         assert_fails(&client.run(&line), "OOM");
     }
     for line in ["VC.GET 0", "PFCOUNT 0 1", "LCS 0 1"] {
@@ -219,6 +219,9 @@ fn commands_that_would_expand_sparse_strings_beyond_the_budget_are_rejected() {
     }
     assert_eq!(client.run("OBJECT ENCODING 0").text(), "raw");
     assert_eq!(client.run("DBSIZE"), integer_reply(20));
+    // These commands expand only a part at a time.
+    assert_eq!(client.run("COPY 0 d"), Reply::Integer(1));
+    assert_eq!(client.run("BITOP OR d d 1"), integer_reply(500 * MIB + 1));
     assert_memory_bounded(&cluster.nodes[0]);
 }
 

@@ -32,6 +32,7 @@ mod http;
 mod import;
 mod large;
 mod locality;
+mod long_strings;
 mod memory;
 mod monitoring;
 mod opacity;

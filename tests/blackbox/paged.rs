@@ -469,22 +469,6 @@ fn a_transaction_on_many_medium_collections_does_not_hold_them_in_memory() {
 }
 
 #[test]
-fn a_bitmap_larger_than_the_memory_is_counted_and_searched_in_bounded_memory() {
-    const PART_BYTES: i64 = 100_000;
-    const BIT_COUNT: i64 = 1_000 * PART_BYTES * 8;
-    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
-    let (mut client, ones) = (cluster.client(0), Vec::from_iter((0..PART_BYTES).map(|_| u8::MAX)));
-    (0..1_000).for_each(|_| _ = client.call(&[b"APPEND", b"bitmap", &ones]).integer());
-    assert_eq!(client.run("BITPOS bitmap 0"), Reply::Integer(BIT_COUNT));
-    client.run("SETBIT bitmap 700000001 0");
-    assert_eq!(client.run("BITPOS bitmap 0 3 -1 BIT"), Reply::Integer(700_000_001));
-    assert_eq!(client.run("BITCOUNT bitmap"), Reply::Integer(BIT_COUNT - 1));
-    let replies = client.pipeline(&["MULTI", "BITCOUNT bitmap 3 -6 BIT", "EXEC"].map(String::from));
-    assert_eq!(replies[2], Reply::Array(vec![Reply::Integer(BIT_COUNT - 9)]));
-    assert_bounded_memory(&cluster);
-}
-
-#[test]
 fn many_concurrent_long_replies_use_bounded_memory() {
     const LEN: usize = 1_500;
     let cluster = Cluster::start_with(1, &MEMORY_FLAGS);

@@ -10,12 +10,13 @@ use crate::args::{is_keyword, number, parse_i64, parse_text};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
-use crate::operation::{ExpiryChange, Rmw, SetCondition};
+use crate::operation::{BulkWrite, ExpiryChange, Rmw, SetCondition};
 use crate::options::{self};
 use crate::records::Records;
+use crate::replace::needs_bulk_write;
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyOp, KeyResult, Lookups};
-use crate::value::{string_len, string_of, with_string};
+use crate::value::{string_len, string_of, substring, with_string};
 use bits::{BitOperation, BitRange, BitopAccumulator, RangeUnit, is_backward};
 
 #[rustfmt::skip]
@@ -42,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Bitmap.command("bitop", -4, Handler::Keys(|cx, args| Box::pin(bitop(cx, args))))
         .flags("write denyoom").key_specs(&[keys(2, 0, 1, "OW update"), keys(3, -1, 1, "RO access")])
         .events('$', |log| log.replaced("set"))
-        .lookups(Lookups::until_rejected(|record, now| string_of(record, now).is_ok()).only_if(|args| bit_operation(args).is_ok()))
+        .lookups(Lookups::until_rejected(|record, now| record.collection_kind(now).is_none()).only_if(|args| bit_operation(args).is_ok()))
         .arguments("operation:<AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE> destkey:key key...").since("2.6.0")
         .complexity("O(K * B) for K source keys, the longest of which has B bytes")
         .summary("Compute AND, OR, XOR or NOT of strings, and write the result to the destination key"),
@@ -125,8 +126,22 @@ async fn bitop(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let operation = bit_operation(args.args())?;
     let footprint = Footprint::default();
     let sources = Records::read(cx, args.from(3), &footprint).await?;
-    let length =
-        sources.distinct_records().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
+    let now = cx.now();
+    if sources.distinct_records().iter().any(|source| source.collection_kind(now).is_some()) {
+        return Err(CommandError::WRONG_TYPE);
+    }
+    let length = sources.distinct_records().iter().map(|source| string_len(source, now)).max().unwrap_or(0);
+    if needs_bulk_write(cx, args.get(2), length, sources.distinct_records()) {
+        let sources = Vec::from_iter(sources.into_records_with_counts());
+        let write = BulkWrite::replace_with_string(length, None, move |range| {
+            let mut result = BitopAccumulator::new(operation, range.len());
+            for (source, occurrences) in &sources {
+                result.add(&substring(source, now, range.clone()), *occurrences);
+            }
+            result.into_bytes()
+        });
+        return cx.write_bulk(cx.db(), args.get(2), write).await.map(|()| Reply::count(length));
+    }
     // A sparse string is stored without its runs of zeros, so the result can be much larger than the records
     // of the sources. Count the difference against the memory budget.
     let _expansion =

@@ -6,18 +6,18 @@ pub(crate) mod object;
 pub(crate) mod sort;
 
 use gyre_protocol::{Args, OwnedArgs, Reply};
-use gyre_storage::{Record, UnixMillis, ValueView};
+use gyre_storage::{Record, UnixMillis};
 
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
-use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use crate::operation::{BulkWrite, ExpiryChange, Rmw, RmwReply, SetCondition};
 use crate::options;
-use crate::replace::replace;
+use crate::replace::{needs_bulk_write, replace, write_bulk_if};
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler, KeyOp, Traits};
-use crate::value::{exists, type_name};
+use crate::value::{exists, string_of, substring, type_name};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -152,30 +152,34 @@ async fn write_copy(
     let record = &cx.read_summary(from.0, from.1).await?;
     let now = cx.now();
     let expiry = record.expiry(now);
-    // A sparse string is stored without its runs of zeros, so the full value can be much larger than its
-    // record. Count the difference against the memory budget.
-    let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
-    let is_written = match record.view(now) {
-        None => return Ok(TransferOutcome::NoSource),
-        // Check for an existing destination first, to avoid copying a large value only to have the write
-        // rejected.
-        Some(_)
-            if condition == SetCondition::Nx
-                && cx.peek(to.0, to.1).await.is_some_and(|to| to.is_live(now)) =>
-        {
-            false
-        }
-        Some(ValueView::Elements(kind)) => {
+    if !record.is_live(now) {
+        return Ok(TransferOutcome::NoSource);
+    }
+    // Check for an existing destination first, to avoid copying a large value only to have the write rejected.
+    let only_if_absent = condition == SetCondition::Nx;
+    if only_if_absent && cx.peek(to.0, to.1).await.is_some_and(|to| to.is_live(now)) {
+        return Ok(TransferOutcome::DestinationExists);
+    }
+    let len = record.text(now).map_or(0, |text| text.len());
+    let is_written = match record.collection_kind(now) {
+        Some(kind) => {
             // For a large collection, `read_summary` may have omitted the elements, which are needed now.
             let record = if record.is_summary() { cx.read(from.0, from.1).await? } else { record.clone() };
             let elements =
                 crate::order::scan_for_copy(record.elements().expect("the key holds a collection"), kind);
-            let collection = NewCollection { kind, elements };
-            let only_if_absent = condition == SetCondition::Nx;
-            replace(cx, to, only_if_absent, expiry, collection).await?
+            replace(cx, to, only_if_absent, expiry, NewCollection { kind, elements }).await?
         }
-        Some(view) => {
-            let value = view.text().unwrap_or_default();
+        None if needs_bulk_write(cx, to.1, len, std::slice::from_ref(record)) => {
+            let record = record.clone();
+            let write =
+                BulkWrite::replace_with_string(len, expiry, move |range| substring(&record, now, range));
+            write_bulk_if(cx, to, only_if_absent, write).await?
+        }
+        None => {
+            // A sparse string is stored without its runs of zeros, so the full value can be much larger than its
+            // record. Count the difference against the memory budget.
+            let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
+            let value = string_of(record, now)?.expect("the key is live");
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
             let set =
                 Rmw::Set { value: &value, encoding: record.encoding(now), condition, expiry, get: false };

@@ -9,7 +9,7 @@ use gyre_cluster::outcome::Failure;
 use gyre_cluster::rmw::{self, BulkWrite, NewRow, OffloadedEffect, RmwReply};
 use gyre_commands::CommandError;
 use gyre_protocol::Reply;
-use gyre_storage::{BulkRows, KeyRef, SpillSpace, StorageError, Version, with_page_reads};
+use gyre_storage::{BulkRows, Elements, KeyRef, Record, SpillSpace, StorageError, Version, with_page_reads};
 
 use super::{Attempt, AttemptHost, INTERRUPTED};
 
@@ -40,7 +40,10 @@ impl<S: Default> Attempt<S> {
         });
         let rows = rows.await.ok_or(INTERRUPTED)?;
         self.write_set.borrow_mut().add_bulk_rows(key, rows);
-        Ok(())
+        // Commands expect a summary only in place of a collection.
+        let is_string =
+            self.write_set.borrow().get(key).and_then(Record::elements).is_some_and(Elements::has_string);
+        if is_string && !self.fetch_whole(host, key).await { Err(INTERRUPTED) } else { Ok(()) }
     }
 
     /// Runs the `commands` of an RMW that [needs offloading](RmwReply::needs_offload). Returns `None` if the attempt has
