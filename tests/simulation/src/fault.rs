@@ -11,6 +11,9 @@ use crate::world::World;
 /// For this long after a clock is corrected, peers may still count it as wrong.
 const CLOCK_SUSPICION_TIME: Micros = 6 * SECOND;
 
+/// The time after a fault in which the nodes reconnect, and compare their clocks.
+const RECONNECTION_TIME: Micros = 2 * SECOND;
+
 /// The kinds of fault. Each run enables a subset of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
@@ -120,6 +123,16 @@ pub(crate) enum FaultEvent {
     RepairDisk(usize),
 }
 
+impl FaultEvent {
+    fn ends_fault(&self) -> bool {
+        use FaultEvent::{RepairDisk, ResetClock, RestoreSpeed, Resume, Start, Thaw, Unblock};
+        matches!(
+            self,
+            Unblock(_) | Thaw(_) | RestoreSpeed(_) | Start(_) | Resume(_) | ResetClock(_) | RepairDisk(_)
+        )
+    }
+}
+
 impl World {
     /// Starts or ends a fault.
     pub(crate) fn handle_fault_event(&mut self, event: FaultEvent) {
@@ -162,7 +175,16 @@ impl World {
     }
 
     pub(crate) fn schedule_fault(&mut self, delay: Micros, event: FaultEvent) {
+        if event.ends_fault() {
+            self.faults_end_at = self.faults_end_at.max(self.env.queue.now() + delay);
+        }
         self.env.queue.after(delay, Event::Fault(event));
+    }
+
+    /// Whether a fault explains that a request finds no quorum now. A single node that is down does not, in a run that
+    /// checks the latency bound.
+    pub(crate) fn may_lack_quorum(&self) -> bool {
+        !self.env.has_latency_bound && self.env.queue.now() <= self.faults_end_at + RECONNECTION_TIME
     }
 
     /// Chooses a random duration for a fault.

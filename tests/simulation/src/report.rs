@@ -85,8 +85,8 @@ pub struct SimulationReport {
     /// The numbers of transactions that were committed, were rejected, and ended with an unknown outcome, in
     /// this order.
     pub transaction_outcomes: [u64; 3],
-    /// Those of the rejected transactions that were sent to a stopped node, or that found no quorum in a run whose faults
-    /// can remove it.
+    /// Those of the rejected transactions that were sent to a stopped node, or that found no quorum during a fault
+    /// that can remove it.
     pub transactions_without_quorum: u64,
     /// Transaction retries.
     pub transaction_retries: u64,

@@ -255,6 +255,7 @@ impl World {
     /// Handles the reply to the step `index` of a request. For a blind write, `version` is the written
     /// version.
     fn handle_reply(&mut self, request_id: u64, index: usize, reply: &Reply, version: Option<Version>) {
+        let may_lack_quorum = self.may_lack_quorum();
         let pipeline = self.transactions.in_progress.get_mut(&request_id).expect("a step has one reply");
         let step = &mut pipeline.steps[index];
         self.env.trace(format_args!("transaction {} replies {reply:?}", step.id));
@@ -263,7 +264,7 @@ impl World {
             let lacks_quorum = error.starts_with("UNAVAILABLE needed")
                 || error.starts_with("MISCONF the disk is full")
                 || *error == Failure::ClockUnverified.to_string();
-            self.report.transactions_without_quorum += u64::from(lacks_quorum && !self.env.has_latency_bound);
+            self.report.transactions_without_quorum += u64::from(lacks_quorum && may_lack_quorum);
             match error.split(' ').next() {
                 Some("TIMEOUT") => step.status_without_result(),
                 Some("UNAVAILABLE" | "MISCONF") => TransactionStatus::Rejected,

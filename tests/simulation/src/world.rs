@@ -63,6 +63,8 @@ pub(crate) struct World {
     event_rate_window: (Micros, u64),
     /// The number of faults injected.
     pub(crate) faults_injected: u64,
+    /// When the last of the faults that were injected so far ends.
+    pub(crate) faults_end_at: Micros,
     /// The causal context that each `VC.GET` returned, keyed by the operation's tag.
     pub(crate) causal_contexts: BTreeMap<u64, Vec<u8>>,
     /// Nodes whose disk has failed to sync, so that a restart may lose rows.
@@ -117,6 +119,7 @@ impl World {
             recovered_at: None,
             event_rate_window: (0, 0),
             faults_injected: 0,
+            faults_end_at: 0,
             causal_contexts: BTreeMap::new(),
             nodes_with_failed_sync: BTreeSet::new(),
             cache_entries: CacheEntries::new(),
