@@ -252,19 +252,24 @@ fn a_transaction_or_script_that_exceeds_the_budget_fails_as_a_whole() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     assert_eq!(client.run(&format!("SETRANGE big {} x", 16 * MIB)), integer_reply(16 * MIB + 1));
-    for command in ["GET big", "COPY big copy{}"] {
+    assert_eq!(client.call(&[b"SET", b"plain", &vec![b'x'; 16 * MIB]]), Reply::ok());
+    // Copies of a chunked string are bulk writes, which are limited by the number of temporary files instead.
+    for (command, error) in [("GET big", "OOM"), ("COPY plain copy{}", "OOM"), ("COPY big copy{}", "MISCONF")]
+    {
         let commands = (0..1_000).map(|index| command.replace("{}", &index.to_string()));
-        assert_fails(&transaction(&mut client, ["SET marker 1".into()].into_iter().chain(commands)), "OOM");
+        assert_fails(&transaction(&mut client, ["SET marker 1".into()].into_iter().chain(commands)), error);
     }
     for call in ["'set', 'k' .. i", "'publish', 'channel'"] {
         let body = format!("local s = string.rep('x', 2^24) for i = 1, 100 do redis.pcall({call}, s) end");
         assert_fails(&eval(&mut client, &format!("redis.call('set', 'marker', 1) {body}")), "OOM");
     }
-    assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
+    assert_eq!(client.run("DBSIZE"), Reply::Integer(2));
     // Values that a script has overwritten, and replies that it has already received, do not count against
     // the budget.
-    let script = "for i = 1, 24 do redis.call('copy', 'big', 'copy', 'replace') end return 1";
-    assert_eq!(eval(&mut client, script), Reply::Integer(1));
+    for key in ["big", "plain"] {
+        let script = format!("for i = 1, 24 do redis.call('copy', '{key}', 'copy', 'replace') end return 1");
+        assert_eq!(eval(&mut client, &script), Reply::Integer(1));
+    }
     assert_memory_bounded(&cluster.nodes[0]);
 }
 
