@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::demand::Demand;
 use super::garbage::{CheckpointChange, Garbage};
@@ -256,7 +256,12 @@ impl PagedCollection {
             self.discard(&mut loaded);
         }
         let barrier = loaded.as_ref().map_or(0, |loaded| loaded.copy.barrier);
-        drop(loaded);
+        if matches!(result, Ok(None)) {
+            // The caller takes the next step at once, which would starve waiting threads: the mutex is not fair.
+            MutexGuard::unlock_fair(loaded);
+        } else {
+            drop(loaded);
+        }
         self.commit_ended.wait_while(&mut self.inbox.lock(), |inbox| inbox.is_in_flight_before(barrier));
         result
     }
@@ -277,6 +282,8 @@ impl PagedCollection {
             copy.is_modified = true;
             with_page_reads(|| copy.elements.purge_tombstones(first_id, PURGE_STEP_TOMBSTONES, gc_watermark))
         })?;
+        // Let a waiting reader in before the next step.
+        MutexGuard::unlock_fair(self.loaded.lock());
         Ok(next.unwrap_or(Some(first_id)))
     }
 
