@@ -8,7 +8,7 @@
 //! Fields are checked with `#[serde(deserialize_with)]`, and whole structs with [`validated`].
 
 use std::collections::BTreeMap;
-use std::{fmt, mem};
+use std::fmt;
 
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -17,7 +17,7 @@ use crate::wire::Malformed;
 
 /// Appends the encoding of `value` to `out`.
 pub(crate) fn append(value: &impl Serialize, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, mem::take(out)).expect("every sequence has a known length");
+    postcard::to_extend(value, out).expect("every sequence has a known length");
 }
 
 /// Encodes `value`. Equal values have equal encodings.
@@ -29,10 +29,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 
 /// Decodes a value that occupies all of `bytes`.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        _ => Err(Malformed),
-    }
+    postcard::from_bytes_exact(bytes).map_err(|_| Malformed)
 }
 
 /// Like [`decode`], but also rejects padded varints, so that each value has only one encoding.

@@ -150,7 +150,7 @@ fn geohash(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         let bits = encode_geohash(point, 90.0) << 3;
         let digit =
             |index: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * index) & 31).ok()?).copied();
-        Reply::Bulk((0..10).filter_map(digit).chain([b'0']).collect())
+        Reply::Bulk((0..10).filter_map(digit).chain(*b"0").collect())
     };
     Ok(Reply::Array(args.iter().map(|name| position(key, name).map_or(Reply::Null, text)).collect()))
 }

@@ -21,8 +21,8 @@ pub(crate) const UNDECLARED_KEYS_MAX: usize = 256;
 /// Commands that run atomically, and have one reply.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Transaction {
-    commands: SmallVec<[(&'static CommandSpec, OwnedArgs); 2]>,
-    keys: SmallVec<[DeclaredKey; 2]>,
+    commands: SmallVec<(&'static CommandSpec, OwnedArgs), 2>,
+    keys: SmallVec<DeclaredKey, 2>,
     /// The total memory that the arguments take.
     argument_bytes: usize,
     pub flags: TransactionFlags,
@@ -82,7 +82,7 @@ impl Transaction {
             if command_index == 0 && !key_flags.contains(KeyFlags::RO) {
                 destination_index.get_or_insert(self.keys.len());
             }
-            if self.keys.len() == self.keys.inline_size() {
+            if !self.keys.spilled() && self.keys.len() == self.keys.capacity() {
                 self.keys.reserve(arguments.len() - argument_index);
             }
             let name = arguments.get(argument_index);
@@ -168,7 +168,7 @@ pub struct Request {
     /// for example to run them on different nodes. Each part is a `Request` with the same `id`.
     pub(crate) part_id: u64,
     pub options: ClientOptions,
-    pub transactions: SmallVec<[Rc<Transaction>; 1]>,
+    pub transactions: SmallVec<Rc<Transaction>, 1>,
     /// The client's node, and when it forwarded the request. `None` as long as the request has not left the
     /// client's node.
     pub forwarded_by: Option<ForwardedBy>,

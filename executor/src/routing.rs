@@ -11,13 +11,13 @@ use smallvec::SmallVec;
 use crate::request::{ClientOptions, Request, Transaction, TransactionFlags};
 
 /// A subset of a request's transactions that must run in order, as indexes into `Request::transactions`.
-pub(crate) type Partition = SmallVec<[usize; 4]>;
+pub(crate) type Partition = SmallVec<usize, 4>;
 
 /// Splits `request` into partitions that may run concurrently. If the request writes, no transaction watches
 /// keys or requires [`TransactionFlags::ORDER`], and each transaction's keys have a common primary, there is
 /// one partition per primary, and no two partitions share a key. Otherwise all transactions form one
 /// partition.
-pub(crate) fn partition(core: &Coordinator, request: &Request) -> SmallVec<[Partition; 1]> {
+pub(crate) fn partition(core: &Coordinator, request: &Request) -> SmallVec<Partition, 1> {
     let single_partition = || SmallVec::from([Partition::from_iter(0..request.transactions.len())]);
     if request.transactions.len() == 1 || request.requires(TransactionFlags::ORDER) || request.is_read_only()
     {
@@ -31,7 +31,7 @@ pub(crate) fn partition(core: &Coordinator, request: &Request) -> SmallVec<[Part
         };
         match partitions.iter_mut().find(|(node, _)| *node == primary) {
             Some((_, partition)) => partition.push(index),
-            None => partitions.push((primary, Partition::from_elem(index, 1))),
+            None => partitions.push((primary, Partition::from([index]))),
         }
     }
     partitions.into_iter().map(|(_, partition)| partition).collect()

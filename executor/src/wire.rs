@@ -119,7 +119,7 @@ fn read_transaction(reader: &mut Reader<'_>) -> Result<Transaction, Malformed> {
         });
     }
     for _ in 0..reader.varint()? {
-        let arguments: SmallVec<[_; 8]> =
+        let arguments: SmallVec<_, 8> =
             (0..reader.varint()?).map(|_| reader.length_prefixed()).collect::<Result<_, _>>()?;
         let arguments = OwnedArgs::from_slices(arguments.iter().copied());
         transaction.push(table::resolve(arguments.args()).map_err(|_| Malformed)?, arguments);

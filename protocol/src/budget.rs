@@ -62,7 +62,7 @@ impl Reservation {
             let add_if_it_fits =
                 |used: usize| used.checked_add(charged_bytes).filter(|used| used <= bytes_max);
             used_bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_it_fits)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, add_if_it_fits)
                 .map_err(|_| BudgetExhausted)?;
         }
         self.bytes = new_size;

@@ -34,7 +34,7 @@ impl Sha {
         if digits.len() != 40 {
             return None;
         }
-        for (byte, pair) in sha.iter_mut().zip(digits.chunks_exact(2)) {
+        for (byte, pair) in sha.iter_mut().zip(digits.as_chunks::<2>().0) {
             let pair = str::from_utf8(pair)
                 .ok()
                 .filter(|pair| pair.bytes().all(|digit| digit.is_ascii_hexdigit()))?;

@@ -32,7 +32,7 @@ pub struct Acknowledgments {
     finalized_min_acked: Option<u8>,
     /// Receipts whose count may still rise, oldest first. One receipt is stored inline, so a set with a
     /// single receipt, such as that of a transaction, needs no allocation.
-    pending: SmallVec<[Receipt; 1]>,
+    pending: SmallVec<Receipt, 1>,
 }
 
 impl Acknowledgments {

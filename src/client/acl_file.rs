@@ -39,7 +39,7 @@ pub fn line(user: &User) -> Vec<u8> {
 
 /// The contents of an ACL file that defines `users`.
 pub fn render<'a>(users: impl Iterator<Item = &'a User>) -> Vec<u8> {
-    users.flat_map(|user| line(user).into_iter().chain([b'\n'])).collect()
+    users.flat_map(|user| line(user).into_iter().chain(*b"\n")).collect()
 }
 
 /// Reads the configured users. The error names the file and the line. May block.

@@ -318,7 +318,7 @@ pub struct OpenRequest {
     pub(super) cx: CommandContext,
     pub(super) request: Request,
     /// The sequence number of each transaction.
-    pub(super) sequences: SmallVec<[u32; 4]>,
+    pub(super) sequences: SmallVec<u32, 4>,
     /// The estimated memory use of the transactions.
     pub(super) bytes: usize,
     /// The number of commands in flight just after the last transaction was added. If the pipeline's count

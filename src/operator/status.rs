@@ -372,7 +372,7 @@ fn table_within<const N: usize>(
     if let Ok(width) = columns_max.try_into() {
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     }
-    table.load_preset(NOTHING).set_header(header).add_rows(rows);
+    table.load_style(NOTHING).set_header(header).add_rows(rows);
     table.column_iter_mut().for_each(|column| {
         column.set_padding((0, 2));
     });

@@ -163,7 +163,7 @@ fn resume_lock_holders(tick: &mut Tick<'_>) {
         let key_hashes = group.iter().filter_map(|(op, _)| tick.core.key_hash_of(*op));
         tick.node
             .store
-            .prefetch_for_write(SmallVec::<[_; PREFETCH_KEYS_MAX]>::from_iter(key_hashes).iter().copied());
+            .prefetch_for_write(SmallVec::<_, PREFETCH_KEYS_MAX>::from_iter(key_hashes).iter().copied());
         for &(op, key_hash) in group {
             tick.core.on_locked(tick.shell, tick.now, op, key_hash);
         }

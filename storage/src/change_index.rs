@@ -267,7 +267,7 @@ impl ChangeIndex {
     pub(crate) fn invalidate(&self, batch: &mut Batch) {
         let floor = self.seal().0.saturating_add(1);
         let raise = |previous| Some(if previous == u64::MAX { floor } else { floor.max(previous) });
-        let _ = self.floor.fetch_update(Ordering::SeqCst, Ordering::SeqCst, raise);
+        let _ = self.floor.try_update(Ordering::SeqCst, Ordering::SeqCst, raise);
         batch.put_meta(META_FLOOR, &self.floor().0.to_be_bytes());
     }
 }

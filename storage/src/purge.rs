@@ -59,8 +59,10 @@ impl GcWatermark {
 
     fn encode(self) -> [u8; 24] {
         let mut out = [0; 24];
-        for (field, hlc) in out.chunks_exact_mut(8).zip([self.hidden, self.confirmed, self.purgeable]) {
-            field.copy_from_slice(&hlc.0.to_be_bytes());
+        for (field, hlc) in
+            out.as_chunks_mut().0.iter_mut().zip([self.hidden, self.confirmed, self.purgeable])
+        {
+            *field = hlc.0.to_be_bytes();
         }
         out
     }

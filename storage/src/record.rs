@@ -352,7 +352,8 @@ impl Record {
         let bytes = self.head();
         let start = HEADER_BYTES + self.register_bytes();
         let count = usize::from(self.counter_count());
-        bytes.get(start..).unwrap_or_default().chunks_exact(COUNTER_BYTES).take(count).filter_map(|cell| {
+        let (cells, _) = bytes.get(start..).unwrap_or_default().as_chunks::<COUNTER_BYTES>();
+        cells.iter().take(count).filter_map(|cell| {
             Some(CounterCell {
                 actor: u64_at(cell, 0)?,
                 version: version_at(cell, 8)?,

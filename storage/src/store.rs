@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use crate::access_stats::AccessStats;
 use crate::batch::Batch;
@@ -121,7 +121,7 @@ pub struct Store {
     access_stats: AccessStats,
     /// Held while a corrupt RocksDB database is replaced by its salvaged copy, so that no Merkle tree or key
     /// count mixes data from the two.
-    salvage_lock: RwLock<()>,
+    salvage_lock: salvage::SalvageLock,
     commits: AtomicU64,
     rows_committed: AtomicU64,
     /// Number of batches that background tasks have written to remove or sweep entries.
@@ -208,7 +208,7 @@ impl Store {
             spill_space,
             staging: transactions::Staging::default(),
             access_stats: AccessStats::default(),
-            salvage_lock: RwLock::default(),
+            salvage_lock: salvage::SalvageLock::default(),
             cache: RowCache::new(options.row_cache_bytes, options.collection_bytes_max, version_bound),
             flush_versions,
             gc_watermarks,

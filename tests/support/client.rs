@@ -56,7 +56,7 @@ impl Reply {
     /// The value of a field in a map, which RESP2 encodes as an array of alternating names and values.
     pub(crate) fn field(&self, name: &str) -> Option<&Reply> {
         let Reply::Array(items) = self else { return None };
-        items.chunks_exact(2).find(|pair| pair[0] == Reply::bulk(name)).map(|pair| &pair[1])
+        items.as_chunks().0.iter().find(|[key, _]| *key == Reply::bulk(name)).map(|[_, value]| value)
     }
 
     /// The error text, or an empty string if the reply is not an error.

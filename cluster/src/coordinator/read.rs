@@ -157,7 +157,7 @@ enum ReadPhase {
 #[derive(Debug)]
 pub(crate) struct ReadRound {
     replicas: Replicas,
-    replies: SmallVec<[ReplicaReply; 3]>,
+    replies: SmallVec<ReplicaReply, 3>,
     phase: ReadPhase,
     level: Level,
     /// The quorum that must reply. During read repair, this field also tracks the replicas that hold the

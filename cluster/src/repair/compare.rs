@@ -274,7 +274,7 @@ mod tests {
         ) {
             let boundaries: Vec<u64> = boundaries.into_iter().collect();
             let ranges: Vec<PrefixRange> =
-                boundaries.chunks_exact(2).map(|pair| PrefixRange { from: pair[0], end: pair[1] }).collect();
+                boundaries.as_chunks().0.iter().map(|&[from, end]| PrefixRange { from, end }).collect();
             let (covered, remaining) = split_at_page_end(&ranges, Some(PageEnd { range_index, prefix }));
             let prefixes = |ranges: &[PrefixRange]| -> Vec<u64> { ranges.iter().flat_map(|r| r.from..r.end).collect() };
             prop_assert_eq!([prefixes(&covered), prefixes(&remaining)].concat(), prefixes(&ranges));
@@ -368,7 +368,7 @@ mod tests {
             let boundaries: Vec<u64> = split.iter().flat_map(|part| [part.from, part.end]).collect();
             assert_eq!((boundaries.first(), boundaries.last()), (Some(&from), Some(&end)));
             assert!(boundaries.chunks(2).all(|pair| pair[0] < pair[1]));
-            assert!(boundaries[1..].chunks_exact(2).all(|pair| pair[0] == pair[1]));
+            assert!(boundaries[1..].as_chunks().0.iter().all(|[end, next_from]| end == next_from));
         }
     }
 }

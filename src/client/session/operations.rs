@@ -114,7 +114,7 @@ impl Session {
             return Dispatch::MustWait;
         };
         // An expiry time in the past deletes the key, as in Redis.
-        let value = Some(value).filter(|_| expiry.is_none_or(|expiry_time| expiry_time > tick.now.wall));
+        let value = expiry.is_none_or(|expiry_time| expiry_time > tick.now.wall).then_some(value);
         let (tag, level) = (self.tag(sequence), self.settings.levels.write_level());
         // `order_writes` keeps an earlier write that is resent with a new version from overwriting this one.
         if let Some(write) = tick.core.write(tick.shell, tick.now, tag, key, value, expiry, level) {

@@ -40,9 +40,9 @@ impl Session {
         else {
             return;
         };
-        let blocks = received.chunks_exact(BLOCK_BYTES);
+        let blocks = received.as_chunks::<BLOCK_BYTES>().0.iter();
         let block_count = blocks.len();
-        let spilled_count = blocks.take_while(|block| upload.blocks.push(block).is_ok()).count();
+        let spilled_count = blocks.take_while(|&block| upload.blocks.push(block).is_ok()).count();
         // If the disk is full, the rest of the argument stays in memory.
         upload.buffer_offset.take_if(|_| spilled_count < block_count);
         let spilled_bytes = spilled_count * BLOCK_BYTES;

@@ -134,13 +134,13 @@ impl Store {
     /// Makes the large collection `key` a paged one, unless it already is. Returns `None` if the disk cannot take
     /// its pages.
     pub(super) fn begin_paging(&self, key: KeyRef<'_>) -> Option<Arc<PagedCollection>> {
-        let (_salvage_guard, _creation_guard) = (self.salvage_lock.read_recursive(), self.paging_lock.lock());
+        let (_salvage_guard, _creation_guard) = (self.salvage_lock.read_urgent(), self.paging_lock.lock());
         self.paged.find(key).or_else(|| self.create_paged(key))
     }
 
     /// Replaces `collection` with a dormant one that has no pages and no log.
     fn make_dormant(&self, collection: &Arc<PagedCollection>) -> Result<(), StorageError> {
-        let (_salvage_guard, _creation_guard) = (self.salvage_lock.read_recursive(), self.paging_lock.lock());
+        let (_salvage_guard, _creation_guard) = (self.salvage_lock.read_urgent(), self.paging_lock.lock());
         self.drop_pages(Arc::clone(collection))?;
         if self.paged.find(collection.key()).is_none() {
             self.create_paged(collection.key()).inspect(|successor| successor.demand.set_dormant());

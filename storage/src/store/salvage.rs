@@ -2,6 +2,8 @@
 //! tracks *incomplete* slots, which may have lost rows. Reads and key counts of an incomplete slot fail until
 //! anti-entropy has restored its rows.
 
+use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard, RecursiveRwLockWriteGuard};
+
 use super::Store;
 use crate::batch::Batch;
 use crate::error::StorageError;
@@ -9,6 +11,34 @@ use crate::incomplete;
 use crate::key::Slot;
 use crate::slots::{SlotRange, SlotSet};
 use crate::stats::CorruptionStats;
+
+/// A reader-writer lock whose writer is a salvage. The turnstile keeps overlapping background scans from starving
+/// the writer (Downey, *The Little Book of Semaphores*, section 4.2).
+#[derive(Default)]
+pub(super) struct SalvageLock {
+    /// Held by a writer while it waits for the readers to finish.
+    turnstile: Mutex<()>,
+    lock: RecursiveRwLock<()>,
+}
+
+impl SalvageLock {
+    /// Acquires shared access after any waiting writer. The thread must not already hold the lock.
+    pub(super) fn read(&self) -> RecursiveRwLockReadGuard<'_, ()> {
+        drop(self.turnstile.lock());
+        self.lock.read()
+    }
+
+    /// Acquires shared access ahead of a writer that is waiting for other readers, so that a client's read is not
+    /// delayed by a long scan. The thread may already have shared access.
+    pub(super) fn read_urgent(&self) -> RecursiveRwLockReadGuard<'_, ()> {
+        self.lock.read()
+    }
+
+    fn write(&self) -> RecursiveRwLockWriteGuard<'_, ()> {
+        let _turnstile = self.turnstile.lock();
+        self.lock.write()
+    }
+}
 
 impl Store {
     /// Statistics on detected corruption.
@@ -96,5 +126,30 @@ impl Store {
             self.incomplete_slots.install(incomplete_slots);
             write(batch).inspect_err(|_| self.incomplete_slots.install(SlotSet::clone(&current)))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn only_urgent_readers_overtake_a_waiting_salvage() {
+        let (lock, order) = (SalvageLock::default(), Mutex::new(Vec::new()));
+        let record = |name| order.lock().push(name);
+        // Gives a thread time to block. If it is slower, the expected order still holds.
+        let pause = || thread::sleep(Duration::from_millis(20));
+        thread::scope(|scope| {
+            let _first_scan = lock.read();
+            scope.spawn(|| drop((lock.write(), record("salvage"))));
+            assert!((0..1000).inspect(|_| pause()).any(|_| lock.turnstile.is_locked()));
+            scope.spawn(|| drop((lock.read(), record("second scan"))));
+            pause();
+            drop((lock.read_urgent(), record("client")));
+        });
+        assert_eq!(order.into_inner(), ["client", "salvage", "second scan"]);
     }
 }

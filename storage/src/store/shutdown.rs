@@ -35,7 +35,7 @@ impl Store {
                 purge_passes: self.purge_passes.lock().save(),
             };
             let is_trustworthy = self.poison_error().is_none() && !self.corruption_stats().needs_salvage;
-            postcard::to_extend(&state, Vec::new()).ok().filter(|_| is_trustworthy)
+            postcard::to_vec(&state).ok().filter(|_| is_trustworthy)
         })
     }
 

@@ -11,7 +11,6 @@
 //! contains its tag. A *planted bug* ([`PlantedBug`]) is a deliberate defect that tests the checkers.
 
 #![expect(
-    clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
     clippy::cast_sign_loss,

@@ -15,11 +15,11 @@ fn harness() -> (Harness, Arc<Ring>) {
 
 /// The last epoch announced to `node`.
 fn last_announced_epoch(harness: &Harness, node: u64) -> Option<u64> {
-    let epochs = harness.pending_requests(node).into_iter().filter_map(|(_, message)| match message {
+    let mut epochs = harness.pending_requests(node).into_iter().filter_map(|(_, message)| match message {
         Message::RoutingEpoch { epoch } => Some(epoch),
         _ => None,
     });
-    epochs.last()
+    epochs.next_back()
 }
 
 fn receive_epoch(harness: &mut Harness, epoch: u64) {

@@ -70,9 +70,8 @@ pub(super) fn chunk_keys(id: TransactionId, count: u32) -> impl Iterator<Item = 
 
 /// The log entries of an encoded intent.
 pub(super) fn chunks(id: TransactionId, intent: &[u8]) -> impl Iterator<Item = (LogKey, &[u8])> {
-    let full_chunks = intent.chunks_exact(LOG_CHUNK_BYTES);
-    let last_chunk = full_chunks.remainder();
-    chunk_keys(id, u32::MAX).zip(full_chunks.chain([last_chunk]))
+    let (full_chunks, last_chunk) = intent.as_chunks::<LOG_CHUNK_BYTES>();
+    chunk_keys(id, u32::MAX).zip(full_chunks.iter().map(|chunk| chunk.as_slice()).chain([last_chunk]))
 }
 
 /// The log entries of one transaction.

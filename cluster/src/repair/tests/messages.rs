@@ -111,7 +111,7 @@ fn output() -> impl Strategy<Value = WorkOutput> {
 fn slot_ranges() -> impl Strategy<Value = Vec<SlotRange>> {
     prop::collection::btree_set(0..SLOTS, 0..20).prop_map(|boundaries| {
         let boundaries: Vec<u16> = boundaries.into_iter().collect();
-        boundaries.chunks_exact(2).map(|pair| SlotRange { first: pair[0], last: pair[1] }).collect()
+        boundaries.as_chunks().0.iter().map(|&[first, last]| SlotRange { first, last }).collect()
     })
 }
 

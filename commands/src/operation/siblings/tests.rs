@@ -162,8 +162,7 @@ impl World {
                 let hlc = self.next_timestamp(node, 0).saturating_sub(clock_lag_writes * 16).max(1);
                 let version = Version { hlc: Hlc(hlc), node: self.next_write_id };
                 let value = self.next_write_id.to_string();
-                let row =
-                    Record::from_register(version, None, Some(value.as_bytes()).filter(|_| !is_deletion));
+                let row = Record::from_register(version, None, (!is_deletion).then_some(value.as_bytes()));
                 let model_write =
                     ModelWrite { base: version, is_plain: true, is_deletion, ..ModelWrite::default() };
                 self.deliver(
