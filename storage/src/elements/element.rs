@@ -204,6 +204,20 @@ impl Key for ScoredMember {
     fn interpolation_key(&self) -> u64 {
         self.0.encoded_score()
     }
+
+    /// Keeps only as much of a long name as is needed to break a tie between the scores.
+    fn separator_after(&self, previous: Option<&ScoredMember>) -> ScoredMember {
+        let ScoredMember(member) = self;
+        if member.content.heap_bytes() == 0 {
+            return self.clone();
+        }
+        let tied = previous.filter(|previous| previous.0.encoded_score() == member.encoded_score());
+        let name_len = tied.map_or(0, |ScoredMember(tied)| {
+            tied.name().iter().zip(member.name()).take_while(|(one, other)| one == other).count() + 1
+        });
+        let name = member.name().get(..name_len).expect("a greater name is not a prefix of a lesser one");
+        ScoredMember(Element::new(member.id, member.version, name, member.value()))
+    }
 }
 
 impl Ord for ScoredMember {

@@ -131,7 +131,7 @@ impl<T: Item> Sequence<T> {
     pub(crate) fn partition_point(&self, is_before: impl Fn(&T::Key) -> bool) -> usize {
         let mut skipped = 0;
         let leaf = self.find_leaf(|children| {
-            let index = children.partition_point(|child| is_before(&child.first_key)).checked_sub(1)?;
+            let index = children.partition_point(|child| is_before(&child.separator)).checked_sub(1)?;
             skipped += children.iter().take(index).map(|child| child.len).sum::<usize>();
             children.get(index)
         });
@@ -182,7 +182,7 @@ impl<T: Item> Sequence<T> {
             .try_for_each(&mut *visit)?;
         let is_older = |child: &Child<T>| matches!(child.link, Link::Stored(page) if page.newest < since);
         let first_index =
-            node.children().partition_point(|child| child.first_key <= *after).saturating_sub(1);
+            node.children().partition_point(|child| child.separator <= *after).saturating_sub(1);
         let mut children = node.children().iter().skip(first_index).filter(|child| !is_older(child));
         children.try_for_each(|child| {
             self.visit_subtree(&follow(&child.link, self.paging.as_deref()), since, after, visit)
@@ -312,6 +312,7 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
     /// one.
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Sequence<T> {
         let (mut items, mut level) = (items.into_iter().peekable(), Vec::new());
+        let mut previous_leaf = None;
         while items.peek().is_some() {
             let (mut leaf, mut heap_bytes) =
                 (Vec::with_capacity(items.size_hint().0.min(NODE_ENTRIES_MAX)), 0);
@@ -321,14 +322,15 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
                 heap_bytes += item.heap_bytes();
                 leaf.push(item);
             }
-            level.extend(Child::from_node(Arc::new(Node::Leaf(leaf))));
+            let leaf = Arc::new(Node::Leaf(leaf));
+            level.extend(Child::from_node(Arc::clone(&leaf), previous_leaf.replace(leaf).as_deref()));
         }
         while level.len() > 1 {
             let mut children = level.into_iter().peekable();
             level = Vec::new();
             while children.peek().is_some() {
                 let branch = Node::Branch(children.by_ref().take(NODE_ENTRIES_MAX).collect());
-                level.extend(Child::from_node(Arc::new(branch)));
+                level.extend(Child::from_node(Arc::new(branch), None));
             }
         }
         Sequence { root: level.pop().map(|root| follow(&root.link, None)), paging: None }

@@ -37,4 +37,10 @@ pub(crate) trait Key: Ord + Codec {
     /// integer to guess the key's index in a node. The more uniformly the integers are distributed, the fewer
     /// probes a search needs.
     fn interpolation_key(&self) -> u64;
+
+    /// A key that is greater than `previous`, and at most `self`. Branches store such *separators*, so a type with
+    /// long keys should return a short one, as in a prefix B-tree (Bayer and Unterauer, 1977).
+    fn separator_after(&self, _previous: Option<&Self>) -> Self {
+        self.clone()
+    }
 }

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! leaf    item …
-//! branch  list of page IDs | for each of them: item count, newest timestamp, first key
+//! branch  list of page IDs | for each of them: item count, newest timestamp, separator
 //! ```
 
 use std::sync::Arc;
 
-use super::item::{Codec, Item};
+use super::item::{Codec, Item, Key};
 use crate::elements::page::{Page, PageId, PageRef};
 use crate::varint;
 use crate::version::Hlc;
@@ -48,8 +48,9 @@ impl<T: Item> Clone for Node<T> {
 pub(super) struct Child<T: Item> {
     /// Number of items in the subtree.
     pub(super) len: usize,
-    /// The subtree's smallest key.
-    pub(super) first_key: T::Key,
+    /// At most the subtree's smallest key, and greater than all keys before the subtree. A branch has the same
+    /// separator as its first child.
+    pub(super) separator: T::Key,
     pub(super) link: Link<T>,
 }
 
@@ -61,9 +62,17 @@ pub(super) enum Link<T: Item> {
 }
 
 impl<T: Item> Child<T> {
-    /// Creates the entry by which a branch refers to `node`. Returns `None` if `node` is empty.
-    pub(super) fn from_node(node: Arc<Node<T>>) -> Option<Child<T>> {
-        Some(Child { len: node.len(), first_key: node.first_key()?.clone(), link: Link::Resident(node) })
+    /// Creates the entry by which a branch refers to `node`, whose left neighbor is `previous`. Returns `None` if
+    /// `node` is empty.
+    pub(super) fn from_node(node: Arc<Node<T>>, previous: Option<&Node<T>>) -> Option<Child<T>> {
+        let separator = match &*node {
+            Node::Leaf(items) => items
+                .first()?
+                .key()
+                .separator_after(previous.and_then(|leaf| leaf.items().last()).map(T::key)),
+            Node::Branch(children) => children.first()?.separator.clone(),
+        };
+        Some(Child { len: node.len(), separator, link: Link::Resident(node) })
     }
 
     pub(super) fn is_leaf(&self) -> bool {
@@ -102,11 +111,6 @@ impl<T: Item> Node<T> {
         self.items().len() + self.children().len()
     }
 
-    /// The key of the first item.
-    pub(super) fn first_key(&self) -> Option<&T::Key> {
-        self.items().first().map(T::key).or_else(|| self.children().first().map(|child| &child.first_key))
-    }
-
     /// The highest timestamp in the subtree. Reads no page.
     pub(super) fn newest(&self) -> Hlc {
         let of_child = |child: &Child<T>| match &child.link {
@@ -140,7 +144,7 @@ impl<T: Item> Node<T> {
         for child in children {
             varint::put(out, child.len as u64);
             varint::put(out, child.page().newest.0);
-            child.first_key.encode(out);
+            child.separator.encode(out);
         }
     }
 
@@ -161,7 +165,7 @@ impl<T: Item> Node<T> {
             // The limit keeps the sums of counts from overflowing.
             let len = usize::try_from(reader.varint()?).ok().filter(|len| *len < 1 << 48).ok_or(Malformed)?;
             let link = Link::Stored(PageRef { id, newest: Hlc(reader.varint()?) });
-            children.push(Child { len, first_key: T::Key::decode(reader)?, link });
+            children.push(Child { len, separator: T::Key::decode(reader)?, link });
         }
         reader.expect_end().map(|()| Node::Branch(children))
     }
@@ -178,5 +182,5 @@ pub(super) fn heap_bytes<T: Item>(items: &[T]) -> usize {
 
 /// The memory that the keys of `children` refer to.
 pub(super) fn key_bytes<T: Item>(children: &[Child<T>]) -> usize {
-    children.iter().map(|child| child.first_key.heap_bytes()).sum()
+    children.iter().map(|child| child.separator.heap_bytes()).sum()
 }

@@ -60,14 +60,14 @@ impl<'k, T: Item> Search<'k, T> {
     /// child.
     pub(super) fn select_child(&mut self, children: &[Child<T>]) -> usize {
         let is_before =
-            |index| children.get(index).is_some_and(|child: &Child<T>| child.first_key <= *self.key);
+            |index| children.get(index).is_some_and(|child: &Child<T>| child.separator <= *self.key);
         let next_index = self.partition_point(children.len(), is_before);
         let index = next_index.saturating_sub(1);
         if let Some(child) = children.get(index) {
-            self.lower_bound = child.first_key.interpolation_key();
+            self.lower_bound = child.separator.interpolation_key();
         }
         if let Some(next_child) = children.get(next_index) {
-            self.upper_bound = next_child.first_key.interpolation_key();
+            self.upper_bound = next_child.separator.interpolation_key();
         }
         index
     }

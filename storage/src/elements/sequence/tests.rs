@@ -95,6 +95,40 @@ fn a_leaf_holds_few_long_items() {
     }
 }
 
+#[test]
+fn the_branches_of_a_score_index_hold_only_prefixes_of_long_members() {
+    use crate::elements::element::ScoredMember;
+    use crate::elements::{Element, ElementId, encode_score};
+    fn branch_bytes(node: &Node<ScoredMember>) -> usize {
+        let below = node.children().iter().map(|child| branch_bytes(&follow(&child.link, None)));
+        node::key_bytes(node.children()) + below.sum::<usize>()
+    }
+    // Groups of 50 members have the same score. Some names are prefixes of others.
+    let member = |number: u16| {
+        let name =
+            [&(number / 2).to_be_bytes()[..], &[b'x'; 9_000][..usize::from(number % 2) * 9_000]].concat();
+        let score = encode_score(f64::from(number / 50)).to_be_bytes();
+        ScoredMember(Element::new(ElementId::FIRST, crate::Version::ZERO, &name, &score))
+    };
+    let mut inserted = Sequence::default();
+    (0..1_000).rev().for_each(|index| drop(inserted.put(member(index * 37 % 1_000))));
+    for mut sequence in [inserted, (0..1_000).map(member).collect()] {
+        let mut model = BTreeMap::from_iter((0..1_000).map(|number| (number, member(number))));
+        for step in 0..3_000_u32 {
+            let number = u16::try_from(step * step % 997).unwrap();
+            if model.remove(&number).is_some() {
+                assert!(sequence.remove(&member(number)).is_some());
+            } else {
+                assert!(sequence.put(member(number)).is_none());
+                model.insert(number, member(number));
+            }
+        }
+        assert!(model.values().enumerate().all(|(rank, member)| sequence.rank(member) == rank));
+        assert!(model.values().all(|member| sequence.get(member).is_some()));
+        assert_eq!(branch_bytes(sequence.root.as_ref().unwrap()), 0);
+    }
+}
+
 proptest! {
     #[test]
     fn arbitrary_bytes_never_make_the_page_decoder_panic(bytes: Vec<u8>, is_leaf: bool) {

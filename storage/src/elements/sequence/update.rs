@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::item::Item;
+use super::item::{Item, Key};
 use super::node::{Child, LEAF_HEAP_BYTES_MAX, Link, NODE_ENTRIES_MAX, Node, heap_bytes, key_bytes};
 use super::paging::{Paging, follow, required};
 use super::search::Search;
@@ -32,7 +32,7 @@ impl<'p, T: Item> Update<'p, T> {
         let key = item.key().clone();
         let (previous, right_half) = self.put_below(Arc::make_mut(root), item, Search::new(&key));
         if let Some(right_half) = right_half {
-            let left = Child::from_node(Arc::clone(root));
+            let left = Child::from_node(Arc::clone(root), None);
             *root = Arc::new(Node::Branch(left.into_iter().chain([right_half]).collect()));
         }
         previous
@@ -82,8 +82,9 @@ impl<'p, T: Item> Update<'p, T> {
             Node::Branch(children) => {
                 let index = search.select_child(children);
                 let child = children.get_mut(index).expect("a branch has children");
-                if *search.key < child.first_key {
-                    child.first_key = search.key.clone();
+                if *search.key < child.separator {
+                    // No subtree precedes this one.
+                    child.separator = search.key.separator_after(None);
                 }
                 let node = self.make_mut(&mut child.link);
                 let (previous, split_off_child) = self.put_below(node, item, search);
@@ -96,7 +97,7 @@ impl<'p, T: Item> Update<'p, T> {
                 (previous, is_too_large.then(|| Node::Branch(split(children, index + 1))))
             }
         };
-        (previous, right_half.and_then(|right_half| Child::from_node(Arc::new(right_half))))
+        (previous, right_half.and_then(|right_half| Child::from_node(Arc::new(right_half), Some(node))))
     }
 
     fn remove_below(&mut self, node: &mut Node<T>, mut search: Search<'_, T>) -> Option<T> {
@@ -112,10 +113,15 @@ impl<'p, T: Item> Update<'p, T> {
                 let removed = self.remove_below(node, search)?;
                 child.len -= 1;
                 let may_merge = node.entry_count() <= self.merged_entries_max();
-                match node.first_key() {
-                    Some(first_key) if child.first_key == *key => child.first_key = first_key.clone(),
-                    Some(_) => {}
-                    None => drop(children.remove(index)),
+                match (node.items().first(), node.children().first()) {
+                    (Some(first), _) if child.separator == *key => {
+                        child.separator = first.key().separator_after(Some(key));
+                    }
+                    (_, Some(first)) if child.separator != first.separator => {
+                        child.separator = first.separator.clone();
+                    }
+                    (None, None) => drop(children.remove(index)),
+                    _ => {}
                 }
                 if may_merge {
                     self.merge_with_neighbor(children, index);
@@ -138,6 +144,7 @@ impl<'p, T: Item> Update<'p, T> {
         if left.is_leaf() && left.len + right.len > entries_max {
             return;
         }
+        let separator = left.separator.clone();
         let [left, right] = [left, right].map(|child| follow(&child.link, self.paging.as_deref()));
         if left.entry_count() + right.entry_count() > entries_max
             || heap_bytes(left.items()) + heap_bytes(right.items()) > LEAF_HEAP_BYTES_MAX
@@ -151,7 +158,8 @@ impl<'p, T: Item> Update<'p, T> {
             Node::Branch(_) => Node::Branch([left.children(), right.children()].concat()),
         };
         self.add_resident_bytes(merged.bytes());
-        children.splice(left_index..left_index + 2, Child::from_node(Arc::new(merged)));
+        let child = Child { len: merged.len(), separator, link: Link::Resident(Arc::new(merged)) };
+        children.splice(left_index..left_index + 2, [child]);
     }
 }
 
