@@ -26,7 +26,7 @@ enum Delivery {
     Record { missed_since: Hlc },
     /// In batches. A fallback also has to delete its rows afterward.
     Batches { first_batch: DeltaCursor, is_fallback: bool },
-    /// By anti-entropy, for which the key's slot has been marked. Large strings and Bloom filters have no deltas.
+    /// By anti-entropy, for which the key's slot has been marked. A HyperLogLog has no deltas.
     AntiEntropy,
 }
 

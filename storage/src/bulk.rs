@@ -165,7 +165,7 @@ impl RecordLoader {
         for (id, version, content) in batch.elements().into_iter().flat_map(Elements::rows) {
             self.elements.put(id, version, content);
         }
-        self.head = batch.with_collection(None);
+        self.head = self.head.merge(&batch.with_collection(None));
     }
 
     /// The record with all rows.

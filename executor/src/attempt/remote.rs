@@ -143,10 +143,10 @@ impl<S: Default> Attempt<S> {
                 call_primary(host, key, self.level(), &[vec![READ_BATCH], cursor.encode()].concat()).await?;
             let add_batch = move |_: &_| {
                 let batch = Record::decode(&response).ok();
-                Ok(batch.and_then(|batch| {
-                    let next = cursor.after(batch.elements()?);
+                Ok(batch.map(|batch| {
+                    let next = batch.elements().and_then(|elements| cursor.after(elements));
                     loader.add(batch);
-                    Some((loader, next))
+                    (loader, next)
                 }))
             };
             (loader, next) = self.offload(host, add_batch).await??;

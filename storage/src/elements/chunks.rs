@@ -10,6 +10,10 @@
 //!
 //! If a `SET` replaces the string concurrently with an update, the chunks that are newer than the `SET` are
 //! applied on top of the new string.
+//!
+//! Repair sends a long string in several parts. A replica must not store the marker before it has all chunks, because
+//! it would lose the rest of the register's value. It must not store the sender's register without the marker either,
+//! because the sender has dropped that value. Only the last part therefore has the marker and the register.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -61,7 +65,8 @@ impl Elements {
         Some(self.rewrite_marker).filter(|version| *version != Version::ZERO)
     }
 
-    fn has_chunks(&self) -> bool {
+    /// Whether the key has chunks of a string.
+    pub fn has_chunks(&self) -> bool {
         self.len(ElementKind::Chunk) > usize::from(self.is_rewritten())
     }
 
@@ -71,6 +76,19 @@ impl Elements {
         self.has_chunks()
             || [ElementKind::Chunk, ElementKind::Sketch].into_iter().any(|kind| self.omits_kind(kind))
             || self.len(ElementKind::Sketch) > 0
+    }
+
+    /// The rows that are valid without a [`ElementId::REWRITTEN`] marker of `marker_version`: the elements, and the
+    /// collection-wide rows that were written after the marker. Reads all pages.
+    pub(crate) fn without_marker(&self, marker_version: Version) -> Elements {
+        let mut rest = Elements::default();
+        rest.begin_bulk_load();
+        for (id, version, content) in self.rows() {
+            if id != ElementId::REWRITTEN && (id.kind != ElementKind::Metadata || version > marker_version) {
+                rest.put(id, version, content);
+            }
+        }
+        rest
     }
 
     /// Assembles the key's string from the register's `value` and the chunks or HyperLogLog sketches. Returns
@@ -121,6 +139,15 @@ impl<'a> ChunkedString<'a> {
     /// Whether the whole string is stored in chunks.
     pub fn is_in_chunks(&self) -> bool {
         self.chunks.is_some_and(Elements::is_rewritten)
+    }
+
+    /// Whether no byte of `range` is stored, so that all of them are zero. Takes logarithmic time.
+    pub fn is_hole(&self, range: &Range<usize>) -> bool {
+        let has_no_chunk = |elements: &Elements| {
+            let rank = |index| elements.rank_of(ElementId::chunk(index));
+            rank(range.start / CHUNK_BYTES) == rank(range.end.div_ceil(CHUNK_BYTES))
+        };
+        range.start >= self.value.len() && self.chunks.is_none_or(has_no_chunk)
     }
 
     /// The bytes of `range`, clamped to the string's length. Takes time proportional to the length of the

@@ -58,14 +58,18 @@ impl Elements {
         self.bytes < BATCH_BYTES
     }
 
-    /// Whether a subset of the rows is meaningful. The chunks of a string are not.
+    /// Whether a subset of the rows is meaningful. The sketches of a HyperLogLog are not.
     pub(crate) fn is_divisible(&self) -> bool {
-        self.len(ElementKind::Chunk) <= usize::from(self.is_rewritten()) && self.len(ElementKind::Sketch) == 0
+        self.len(ElementKind::Sketch) == 0
     }
 
-    /// The batch that `cursor` selects, together with all collection-wide rows.
+    /// The batch that `cursor` selects, together with all collection-wide rows. For a string that is stored in chunks,
+    /// the [`ElementId::REWRITTEN`] marker is instead selected like a chunk, so it follows the last one.
     pub(crate) fn delta(&self, DeltaCursor { since, after }: DeltaCursor) -> Elements {
         let mut batch = Elements { omitted_kinds: 0, ..self.projection(std::iter::empty()) };
+        if self.has_chunks() {
+            batch.remove_live(ElementId::REWRITTEN);
+        }
         batch.begin_bulk_load();
         let continue_below_limit =
             |bytes| if bytes < BATCH_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };

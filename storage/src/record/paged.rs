@@ -42,7 +42,24 @@ impl Record {
         let Some(elements) = self.elements().filter(|elements| elements.is_divisible()) else {
             return self.into_resident();
         };
-        with_page_reads(|| elements.delta(cursor)).map(|batch| self.with_elements(batch))
+        with_page_reads(|| elements.delta(cursor)).map(|batch| self.with_some_elements(batch))
+    }
+
+    /// Replaces the elements with the subset `part`. If that omits the marker of a string that has been rewritten as
+    /// chunks, also omits the rows that are valid only together with the marker.
+    fn with_some_elements(self, part: Elements) -> Record {
+        let omits_marker = self.elements().is_some_and(Elements::has_chunks) && !part.is_rewritten();
+        match self.elements().and_then(Elements::rewrite_version).filter(|_| omits_marker) {
+            Some(marker_version) => Record::ABSENT.with_elements(part.without_marker(marker_version)),
+            None => self.with_elements(part),
+        }
+    }
+
+    /// Converts a record with some chunks of a string to a part that can be stored before the other chunks.
+    #[must_use]
+    pub(crate) fn without_rewrite_marker(self) -> Record {
+        let rest = self.elements().and_then(|all| Some(all.without_marker(all.rewrite_version()?)));
+        rest.map_or(self, |rest| Record::ABSENT.with_elements(rest))
     }
 
     /// Like [`Record::bytes`], but without the elements of a paged record, which the store accounts for.
@@ -86,7 +103,7 @@ impl Record {
             retained_elements.put(id, version, content);
             ControlFlow::Continue(())
         });
-        self.with_elements(retained_elements)
+        self.with_some_elements(retained_elements)
     }
 
     /// Whether the elements that [`Record::retain_elements_since`] would retain take more than `bytes_max` bytes.
@@ -113,5 +130,52 @@ impl Record {
         } else {
             other
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::elements::{CHUNK_BYTES, ElementId};
+    use crate::version::{UnixMillis, Version};
+
+    const CHUNK_COUNT: usize = 600;
+
+    /// A string as a replica has it that has missed the first edit, and as one reads it that has the edit.
+    fn plain_and_rewritten_string() -> (Record, Record) {
+        let (set, edit) = (Version { hlc: Hlc(10), node: 1 }, Version { hlc: Hlc(20), node: 1 });
+        let (mut chunks, copy) = (Elements::default(), Version { node: 2, ..set });
+        let content = [&[0][..], &[7; CHUNK_BYTES]].concat();
+        for index in 0..CHUNK_COUNT {
+            chunks.put(ElementId::chunk(index), if index == 5 { edit } else { copy }, Some(&content));
+        }
+        chunks.put(ElementId::REWRITTEN, copy, Some(&[0]));
+        let plain = Record::from_register(set, None, Some(&vec![7; CHUNK_COUNT * CHUNK_BYTES]));
+        (plain, Record::from_register(set, None, Some(b"")).with_elements(chunks))
+    }
+
+    #[test]
+    fn a_replica_has_the_whole_string_after_each_batch_of_its_first_edit() {
+        let (plain, rewritten) = plain_and_rewritten_string();
+        let (mut replica, mut next, mut batch_count) =
+            (plain.clone(), Some(DeltaCursor::since(Hlc::ZERO)), 0);
+        while let Some(cursor) = next {
+            let batch = rewritten.clone().into_delta(&cursor.encode()).unwrap();
+            (next, batch_count) = (cursor.after(batch.elements().unwrap()), batch_count + 1);
+            assert_eq!(batch.register().is_some(), next.is_none());
+            replica = batch.merge(&replica);
+            assert!(replica.view(UnixMillis(0)) == plain.view(UnixMillis(0)));
+        }
+        assert_eq!((batch_count, replica.digest()), (3, rewritten.digest()));
+    }
+
+    #[test]
+    fn the_recent_chunks_of_a_rewritten_string_are_sent_without_its_emptied_register() {
+        let (_, rewritten) = plain_and_rewritten_string();
+        let delta = rewritten.clone().into_delta(&DeltaCursor::since(Hlc(15)).encode()).unwrap();
+        for recent in [delta, rewritten.retain_elements_since(Hlc(15))] {
+            assert_eq!(recent.register(), None);
+            assert_eq!(Vec::from_iter(recent.elements().unwrap().ids()), [ElementId::chunk(5)]);
+        }
     }
 }

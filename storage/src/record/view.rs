@@ -83,6 +83,21 @@ impl Record {
         )
     }
 
+    /// The key's string at `now`, for a caller that parses it as a number or a HyperLogLog. Of a string that is stored
+    /// in chunks, returns only a prefix that is too long for either. `None` if the key has no live string.
+    pub fn text_to_parse(&self, now: UnixMillis) -> Option<Cow<'_, [u8]>> {
+        const PREFIX_BYTES: usize = 64 << 10;
+        match self.has_chunks().then(|| self.text(now)).flatten() {
+            Some(text) => Some(text.get(0..PREFIX_BYTES)),
+            None => self.view(now)?.text(),
+        }
+    }
+
+    /// Whether the key has chunks of a string, which may have expired. Reads no page.
+    pub fn has_chunks(&self) -> bool {
+        self.elements().is_some_and(Elements::has_chunks)
+    }
+
     /// The memory that the record takes once its string has been assembled from chunks, in bytes. That
     /// exceeds [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored.
     pub fn assembled_bytes(&self) -> usize {

@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 
 use super::Store;
-use crate::elements::{BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_OVERHEAD_BYTES, ElementId};
+use crate::elements::{
+    BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_OVERHEAD_BYTES, ElementId, ElementKind,
+};
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::read::IncludeStrings;
@@ -57,8 +59,8 @@ impl Store {
 
     /// The elements of `key` in the buckets that `diff` lists, starting at `first_id`, as one page that takes
     /// up to about `bytes_max` bytes of memory. A page contains at least one element, even if that element
-    /// exceeds the limit. If the key is a string that is stored as elements (*chunks*), all of its chunks are
-    /// returned on one page. May block on disk I/O.
+    /// exceeds the limit. The pages must be stored in order, because the register of a string that is stored as
+    /// elements (*chunks*) may follow its last chunk. May block on disk I/O.
     pub fn elements_page(
         &self,
         key: KeyRef<'_>,
@@ -72,7 +74,7 @@ impl Store {
             if !diff.covers(id) {
                 return ElementAction::Skip;
             }
-            if bytes > bytes_max && !id.is_string_element() {
+            if bytes > bytes_max && id.kind != ElementKind::Sketch {
                 next = Some(id);
                 return ElementAction::Stop;
             }
@@ -91,7 +93,11 @@ impl Store {
                 record = summary.apply_gc_watermark(hidden).with_collection(record.collection().cloned());
             }
         }
-        Ok(ElementsPage { record: self.apply_flush_version(key.db, record), next })
+        record = self.apply_flush_version(key.db, record);
+        if next.is_some_and(|id| id.kind == ElementKind::Chunk) {
+            record = record.without_rewrite_marker();
+        }
+        Ok(ElementsPage { record, next })
     }
 }
 

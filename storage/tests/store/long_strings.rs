@@ -4,7 +4,8 @@
 
 use crate::common::{Disk, commit, contract, delete, expiring, live_key_count, read, set};
 use gyre_storage::{
-    Cell, ElementId, ElementKind, KeyRef, PREFIX_END, Patch, Row, Store, SweepPass, UnixMillis, ValueView,
+    BucketDiff, Cell, ElementId, ElementKind, KeyRef, PREFIX_END, Patch, Row, Store, SweepPass, UnixMillis,
+    ValueView,
 };
 
 const NOW: UnixMillis = UnixMillis(1_000);
@@ -137,6 +138,22 @@ fn a_string_rewritten_as_chunks_is_read_without_its_original_parts(disk: &Disk) 
     assert_eq!(reported_count(), 1, "the first attempt to delete the key may have failed");
     commit(&store, &[delete(b"k", 3)]);
     assert_eq!(reported_count(), 0);
+}
+
+#[test]
+fn only_the_last_page_of_a_rewritten_string_has_its_register_and_its_marker() {
+    let (store, key) = (Disk::memory().open(), KeyRef::new(0, b"k"));
+    commit(&store, &[set(b"k", 1, b"abc")]);
+    let chunks = [0, 1, 2].map(|index| (ElementId::chunk(index), &b"x"[..]));
+    put_elements(&store, 2, &[&chunks[..], &[(ElementId::REWRITTEN, b"")]].concat());
+    let all_buckets = BucketDiff::all();
+    let (mut next, mut pages) = (Some(ElementId::FIRST), Vec::new());
+    while let Some(first_id) = next {
+        let page = store.elements_page(key, &all_buckets, first_id, 0).unwrap();
+        pages.push((page.record.register().is_some(), page.record.elements().unwrap().ids().count()));
+        next = page.next;
+    }
+    assert_eq!(pages, [(false, 1), (false, 1), (true, 2)]);
 }
 
 #[test]
