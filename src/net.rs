@@ -88,14 +88,11 @@ fn open_listener(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Once a buffer has been sent completely, it is reused only if its capacity is at most this many bytes.
-/// Otherwise it is freed.
-const RETAINED_BYTES_MAX: usize = 1 << 20;
-
 /// Sends a buffer over the write half of a socket, without blocking. The caller owns the buffer, and this
 /// struct remembers how many of its bytes have already been sent.
 pub struct SocketSender {
     writer: StreamWriter,
+    retained_bytes_max: usize,
     sent_bytes: Cell<usize>,
     is_shut_down: Cell<bool>,
     /// Whether the socket's send buffer is full and a task is waiting for it to become writable.
@@ -112,10 +109,12 @@ pub enum SendProgress {
 }
 
 impl SocketSender {
-    /// Creates a sender that has sent nothing yet.
-    pub fn new(writer: StreamWriter) -> SocketSender {
+    /// Creates a sender that has sent nothing yet. It frees a buffer that has been sent completely if its capacity
+    /// exceeds `retained_bytes_max`.
+    pub fn new(writer: StreamWriter, retained_bytes_max: usize) -> SocketSender {
         SocketSender {
             writer,
+            retained_bytes_max,
             sent_bytes: Cell::new(0),
             is_shut_down: Cell::new(false),
             is_blocked: Cell::new(false),
@@ -141,7 +140,7 @@ impl SocketSender {
             }
         }
         self.sent_bytes.set(0);
-        if buffer.capacity() > RETAINED_BYTES_MAX {
+        if buffer.capacity() > self.retained_bytes_max {
             *buffer = Vec::new();
         } else {
             buffer.clear();

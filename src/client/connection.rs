@@ -15,6 +15,8 @@ use crate::config::Config;
 use crate::net::{SendProgress, SocketSender, StreamWriter};
 use crate::worker::Worker;
 
+/// An empty output buffer larger than this is freed, because a node may have thousands of idle clients.
+const IDLE_OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// The maximum time for which a reply is delayed, so that it can be sent with later replies of its pipeline.
 const HOLD_DURATION_MAX: Duration = Duration::from_millis(50);
 
@@ -27,7 +29,7 @@ impl Connection {
             needs_flush: Cell::new(false),
             has_flush_timer: Cell::new(false),
             is_waiting_for_peers: Cell::new(false),
-            sender: SocketSender::new(writer),
+            sender: SocketSender::new(writer, IDLE_OUTPUT_BYTES_MAX),
             reader_wakeup: Notify::new(),
             output_tracker: RefCell::default(),
         }

@@ -15,6 +15,7 @@ use crate::client::shared::SharedState;
 use crate::client::state::{Connection, Connections, HttpState, Session};
 use crate::client::tracking;
 use crate::config::Config;
+use crate::worker::disk::DISK_THREADS_MAX;
 use crate::worker::{Tick, Worker};
 
 impl Connections {
@@ -30,6 +31,7 @@ impl Connections {
             shared,
             table: RefCell::default(),
             to_flush: RefCell::default(),
+            unflushed_bytes: Cell::default(),
             resumable: RefCell::default(),
             waiting_for_peers: RefCell::default(),
             announced_epoch: Cell::new(0),
@@ -38,6 +40,7 @@ impl Connections {
             expiry_poll_wakeup: Rc::default(),
             http: HttpState::default(),
             http_warning_limiter: RefCell::default(),
+            offload_permits: tokio::sync::Semaphore::new(DISK_THREADS_MAX),
             interpreters: Interpreters::default(),
             libraries: tokio::sync::Mutex::default(),
         })

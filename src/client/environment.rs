@@ -138,6 +138,7 @@ impl Environment for CommandContext {
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             let Some(attempt) = self.transaction() else {
+                let _permit = self.connections().offload_permits.acquire().await;
                 return drop(tokio::task::spawn_blocking(work).await);
             };
             let started_at = self.time().mono;

@@ -50,11 +50,18 @@ impl Connections {
     /// exclusive access to the worker's coordinator.
     fn process_requests_in_tick(&self, tick: &mut Tick<'_>, connection: &Connection) {
         let mut session = connection.session.borrow_mut();
-        session.process_requests(tick);
+        self.count_output(&mut session, |session| session.process_requests(tick));
         if session.waits_for_peer_capacity() && !connection.is_waiting_for_peers.replace(true) {
             self.waiting_for_peers.borrow_mut().push(connection.index);
         }
         self.queue_for_flush(connection);
+    }
+
+    /// Runs `work`, and adds the replies that it has encoded to the unflushed bytes.
+    fn count_output(&self, session: &mut Session, work: impl FnOnce(&mut Session)) {
+        let bytes_before = session.pipeline.out.len();
+        work(session);
+        self.unflushed_bytes.update(|bytes| bytes + session.pipeline.out.len().saturating_sub(bytes_before));
     }
 
     /// Schedules a flush of the invalidation messages (for client-side caching) that were just added to the
@@ -201,7 +208,8 @@ impl Clients for Connections {
         tick: &mut Tick<'_>,
     ) {
         if let Some(connection) = self.get(index) {
-            connection.session.borrow_mut().complete(sequence, outcome, receipt, tick);
+            let complete = |session: &mut Session| session.complete(sequence, outcome, receipt, tick);
+            self.count_output(&mut connection.session.borrow_mut(), complete);
             self.after_completion(&connection);
         }
     }
@@ -345,7 +353,12 @@ impl Clients for Connections {
         }
     }
 
+    fn unflushed_bytes(&self) -> usize {
+        self.unflushed_bytes.get()
+    }
+
     fn flush(&self, worker: &Rc<Worker>) {
+        self.unflushed_bytes.set(0);
         let mut indexes = self.to_flush.take();
         for index in indexes.drain(..) {
             if let Some(connection) = self.get(index) {

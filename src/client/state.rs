@@ -49,6 +49,8 @@ pub struct Connections {
     pub(super) table: RefCell<ConnectionTable<Connection>>,
     /// Indexes of the connections that have output to flush.
     pub(super) to_flush: RefCell<Vec<u32>>,
+    /// See [`Clients::unflushed_bytes`](crate::worker::clients::Clients::unflushed_bytes).
+    pub(super) unflushed_bytes: Cell<usize>,
     /// Indexes of the connections whose next request could not start earlier, and should now be tried again.
     pub(super) resumable: RefCell<Vec<u32>>,
     /// Wakes the task that polls for expired keys, if this worker runs it.
@@ -57,6 +59,9 @@ pub struct Connections {
     pub executor: Rc<Executor<CommandContext>>,
     /// The number of transaction requests in progress that other nodes or workers have forwarded.
     pub(super) forwarded_request_count: Cell<usize>,
+    /// Limits the commands that wait for a disk thread or for their result to be collected. Finished replies would
+    /// otherwise pile up in memory, and queued commands would delay the disk reads of other keys.
+    pub(super) offload_permits: tokio::sync::Semaphore,
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
     /// This worker's cached copy of the function libraries that clients have loaded with `FUNCTION LOAD`.

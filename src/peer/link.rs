@@ -27,6 +27,8 @@ use crate::net::{SendProgress, SocketSender, StreamWriter};
 use crate::peer::shared_buffers::SharedBuffers;
 use crate::peer::table::{LinkStatistics, PeerTable};
 
+/// An empty send buffer larger than this is freed.
+const IDLE_SEND_BUFFER_BYTES_MAX: usize = 1 << 20;
 /// Queue size, in bytes, at which backpressure stops new large requests.
 const LARGE_REQUEST_HIGH_WATER_BYTES: usize = 8 << 20;
 /// Queue size, in bytes, at which backpressure stops all new requests.
@@ -153,7 +155,7 @@ impl Link {
         Rc::new(Link {
             remote_end: RemoteEnd::of(peer),
             incarnation: peer.identity.incarnation,
-            sender: SocketSender::new(stream_writer),
+            sender: SocketSender::new(stream_writer, IDLE_SEND_BUFFER_BYTES_MAX),
             queue: RefCell::new(queue),
             is_dirty: Cell::new(false),
             stall_detector: Cell::default(),

@@ -170,6 +170,9 @@ pub trait Clients {
     /// Releases the requests held back by backpressure, so that they can [resume](Clients::resume).
     fn release_backpressured(&self);
 
+    /// By how many bytes outcomes and new requests have grown the output buffers since the last [flush](Clients::flush).
+    fn unflushed_bytes(&self) -> usize;
+
     /// Sends the replies that are ready, without blocking. Called at the end of an event-loop iteration.
     fn flush(&self, worker: &Rc<Worker>);
 

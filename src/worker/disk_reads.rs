@@ -29,8 +29,9 @@ const FAST_READ_LATENCY_MAX: Duration = Duration::from_micros(40);
 const FAST_BATCHES_MAX: usize = 2;
 /// A batch waits at most this long for earlier ones, in case they turn out to be slow.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(10);
-/// Once the records of a batch add up to this size, they are passed to the coordinator before the batch continues.
-const BATCH_BYTES_MAX: usize = 16 << 20;
+/// Once the records of a batch add up to the size of a spill buffer divided by this number, they are passed to the
+/// coordinator before the batch continues. Every disk thread may hold that much.
+const BATCH_BYTES_DIVISOR: usize = 4;
 
 /// The state by which a worker schedules its batches.
 #[derive(Debug)]
@@ -76,7 +77,7 @@ struct BatchOutput {
     results: Vec<(DiskRead, ReadResult)>,
     /// The mean duration of those reads.
     latency: Duration,
-    /// The reads that [`BATCH_BYTES_MAX`] has postponed.
+    /// The reads that the [size limit](BATCH_BYTES_DIVISOR) has postponed.
     remaining_reads: vec::IntoIter<DiskRead>,
 }
 
@@ -126,6 +127,7 @@ async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
 /// Performs at least one of `reads`. May block.
 fn read_batch(store: &Store, mut reads: vec::IntoIter<DiskRead>) -> BatchOutput {
     let (started, mut bytes) = (Instant::now(), 0);
+    let bytes_max = store.spill_space().buffer_bytes() / BATCH_BYTES_DIVISOR;
     // Sorting makes the reads of one key adjacent, so that its record is read only once. In ring order, consecutive
     // reads also share index and filter blocks.
     reads.as_mut_slice().sort_by_cached_key(|read| (read.key.key().prefix(), read.key.key().hash64()));
@@ -138,7 +140,7 @@ fn read_batch(store: &Store, mut reads: vec::IntoIter<DiskRead>) -> BatchOutput 
             {
                 result.clone()
             }
-            _ if bytes >= BATCH_BYTES_MAX => break,
+            _ if bytes > bytes_max => break,
             _ => {
                 let record = match kind {
                     ReadKind::Record => store.read_unless_large(key, true),

@@ -5,6 +5,7 @@
 //! Nothing here blocks. The coordinator's effects are buffered, and the worker executes them at the end of
 //! the event-loop iteration ([`super::Worker::end_tick`]). The code calls such an iteration a *tick*.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -130,7 +131,7 @@ pub struct WorkerShell {
     /// Outcomes to deliver to sessions. Each comes with the index of its connection and the sequence number
     /// of its command. The outcome of a write may also have a [`Receipt`], which describes how far the write
     /// has been replicated.
-    pub pending_outcomes: Vec<((u32, u32), Outcome, Option<Receipt>)>,
+    pub pending_outcomes: VecDeque<((u32, u32), Outcome, Option<Receipt>)>,
     /// The operations of this worker that were waiting for a key lock and have now been granted it. Each is
     /// listed with the hash of its key.
     pub granted_locks: Vec<(OpId, u64)>,
@@ -165,7 +166,7 @@ impl WorkerShell {
             worker_index,
             batch: node.store.batch().with_actor(node.actor.current()),
             batch_entries: Vec::new(),
-            pending_outcomes: Vec::new(),
+            pending_outcomes: VecDeque::new(),
             granted_locks: Vec::new(),
             rmws_started: 0,
             last_read: LocalReadResult::NoRead,
@@ -445,7 +446,7 @@ impl coordinator::Shell for WorkerShell {
 
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
         if let Some(command) = decode_command_tag(tag) {
-            return self.pending_outcomes.push((command, outcome, receipt));
+            return self.pending_outcomes.push_back((command, outcome, receipt));
         }
         // A task gets its outcome immediately, so that a read served from memory does not wait for the
         // iteration to end. If the task has stopped waiting, the outcome is dropped.

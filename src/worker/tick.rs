@@ -18,6 +18,9 @@ use crate::worker::{Tick, Worker, large, maintenance};
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
 /// sockets. It repeats these steps because delivered outcomes may unblock further requests.
 const ROUNDS_MAX: usize = 64;
+/// Once the clients' output buffers have grown by this many bytes, the sockets are flushed before more replies are
+/// encoded. Otherwise, the replies to all clients would be in memory at the same time.
+const UNFLUSHED_BYTES_MAX: usize = 1 << 20;
 /// See [`Worker::commit_if_many_rows`].
 const EARLY_COMMIT_ROWS_MIN: usize = 128;
 
@@ -41,9 +44,10 @@ impl Worker {
     }
 
     /// Passes the work that has accumulated to the peers and the disk threads, if there is enough of it. They can
-    /// then do it while this worker reads the remaining input. Many read-modify-writes end the iteration early.
+    /// then do it while this worker reads the remaining input. Many read-modify-writes, or much output, end the
+    /// iteration early.
     pub fn dispatch_accumulated_work(self: &Rc<Self>) {
-        if self.state.borrow().shell.should_end_tick_early() {
+        if self.state.borrow().shell.should_end_tick_early() || self.must_flush() {
             self.end_tick();
         } else if self.has_batch_of_disk_reads() {
             self.start_disk_reads();
@@ -67,7 +71,7 @@ impl Worker {
                 resume_lock_holders(tick);
                 commit(tick);
             });
-            if self.is_idle() {
+            if self.is_idle() || self.must_flush() {
                 break;
             }
         }
@@ -103,16 +107,20 @@ impl Worker {
         !self.clients.has_resumable_requests() && self.state.borrow().shell.is_idle()
     }
 
-    /// Delivers outcomes to their sessions.
+    fn must_flush(&self) -> bool {
+        self.clients.unflushed_bytes() > UNFLUSHED_BYTES_MAX
+    }
+
+    /// Delivers outcomes to their sessions, in order, until the sockets must be flushed.
     fn deliver_outcomes(&self, tick: &mut Tick<'_>) {
         let mut outcomes = std::mem::take(&mut tick.shell.pending_outcomes);
-        for ((connection_index, sequence), outcome, receipt) in outcomes.drain(..) {
+        while !self.must_flush()
+            && let Some(((connection_index, sequence), outcome, receipt)) = outcomes.pop_front()
+        {
             self.clients.deliver_outcome(connection_index, sequence, outcome, receipt, tick);
         }
-        // Keep the vector's allocation for reuse, unless new outcomes have been added in the meantime.
-        if tick.shell.pending_outcomes.is_empty() {
-            tick.shell.pending_outcomes = outcomes;
-        }
+        outcomes.append(&mut tick.shell.pending_outcomes);
+        tick.shell.pending_outcomes = outcomes;
     }
 
     /// Moves this iteration's disk I/O to the blocking thread pool.

@@ -480,6 +480,25 @@ fn many_concurrent_long_replies_use_bounded_memory() {
 }
 
 #[test]
+fn many_concurrent_replies_that_are_too_short_to_be_streamed_use_bounded_memory() {
+    // Only the longer lists are paged.
+    for len in [100, 200] {
+        let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+        let mut clients = Vec::from_iter((0..300).map(|_| cluster.client(0)));
+        for (key, client) in clients.iter_mut().enumerate() {
+            fill(client, &format!("RPUSH {key}"), 0..len, value);
+        }
+        for key_count in [clients.len(), clients.len(), 1] {
+            for (index, client) in clients.iter_mut().enumerate() {
+                client.send_raw(&encode_line(&format!("LRANGE {} 0 -1", index % key_count))).unwrap();
+            }
+            clients.iter_mut().for_each(|client| assert_values(client.receive().unwrap(), 0..len));
+        }
+        assert_bounded_memory(&cluster);
+    }
+}
+
+#[test]
 fn a_pop_of_many_large_elements_does_not_hold_them_in_memory() {
     const LEN: usize = 400;
     let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
