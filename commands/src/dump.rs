@@ -12,7 +12,7 @@ use crate::bloom::filter::Filter;
 use crate::error::{CommandError, text_error};
 use crate::multi_key::{list_element, named_element};
 use crate::order::{self, ORDERED_LEN_MAX};
-use crate::range_reply::{LongReply, PIECE_BYTES};
+use crate::range_reply::{LongReply, PIECE_BYTES, StringRange};
 use crate::{KeyView, NewCollection, json, score, stream};
 
 const BAD_CHECKSUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
@@ -38,9 +38,24 @@ pub fn to_payload(key: &KeyView) -> Option<Vec<u8>> {
 /// The reply to `DUMP` for the collection in `key`. Its first pieces are empty, because the length of the payload
 /// must be measured first.
 pub(crate) fn long_dump_reply(key: KeyView) -> Option<LongReply> {
-    let (mut unmeasured_parts, mut unwritten_parts) = (parts(key.clone()), parts(key)?);
+    Some(payload_reply(parts(key.clone())?, parts(key)?))
+}
+
+/// Like [`long_dump_reply`], for `string`.
+pub(crate) fn long_string_dump_reply(string: StringRange) -> LongReply {
+    let parts = |mut string: StringRange| {
+        std::iter::from_fn(move || {
+            (!string.range.is_empty()).then(|| Part::Elements(Value::String(string.take_prefix(PIECE_BYTES))))
+        })
+    };
+    payload_reply(parts(string.clone()), parts(string))
+}
+
+/// Both iterators must yield the same parts.
+fn payload_reply<P: Iterator<Item = Part> + Send + 'static>(parts: P, mut unwritten_parts: P) -> LongReply {
+    let mut unmeasured_parts = Some(parts);
     let mut writer = PayloadWriter::default();
-    Some(LongReply::new(move |out, _, bytes_max| {
+    LongReply::new(move |out, _, bytes_max| {
         if let Some(parts) = &mut unmeasured_parts {
             if !fills_piece(parts.map(|part| writer.measure(&part)), bytes_max) {
                 out.extend_from_slice(format!("${}\r\n", writer.payload_bytes()).as_bytes());
@@ -54,7 +69,7 @@ pub(crate) fn long_dump_reply(key: KeyView) -> Option<LongReply> {
             out.extend_from_slice(b"\r\n");
         }
         is_last
-    }))
+    })
 }
 
 /// Consumes the sizes of parts until they fill a piece of a long reply, and returns whether they did. An element takes

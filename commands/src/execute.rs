@@ -17,7 +17,7 @@ use crate::gather::sum;
 use crate::keyspace::Keyspace;
 use crate::operation::{ExpireCondition, ExpiryChange, Rmw, SetCondition, put_command};
 use crate::spec::{CommandSpec, Flags, Handler, KeyEnv, KeyOp, StringUpdate};
-use crate::value::value_reply;
+use crate::value::string_reply;
 
 /// Runs the data command `spec`. `args` must satisfy its arity. If the command needs a transaction to be
 /// atomic, `cx` must already be in one.
@@ -66,10 +66,9 @@ async fn dispatch(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -> C
 async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_>) -> CommandResult {
     let db = cx.db();
     match op {
-        KeyOp::Get => value_reply(&cx.read_summary(db, key).await?, cx.now()),
+        KeyOp::Get => string_reply(cx, cx.read_summary(db, key).await?, cx.now()).await,
         KeyOp::Read { needs_value: true, reply } => {
-            let (record, now) =
-                (crate::keyspace::DynKeyspace::read_string_in_place(cx, key).await?, cx.now());
+            let (record, now) = (cx.read_summary(db, key).await?, cx.now());
             if !record.is_paged() {
                 return reply(&record, args, now);
             }
@@ -82,7 +81,10 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
             let is_deletion = expiry.is_some_and(|at| at <= cx.now()) && !cx.is_in_transaction();
             cx.write(db, key, (!is_deletion).then_some(value), expiry).await.map(|()| Reply::Ok)
         }
-        KeyOp::Rmw { rmw, reply } => cx.rmw(db, key, &rmw).await.map(reply),
+        KeyOp::Rmw { rmw, reply } => match cx.rmw(db, key, &rmw).await? {
+            result if result.needs_offload() => Box::pin(rmw_with_long_old_value(cx, key, rmw)).await,
+            result => Ok(reply(result)),
+        },
         KeyOp::Update(_) if !cx.is_in_transaction() => Err(CommandError::NeedsOffload),
         KeyOp::Update(plan) => {
             Box::pin(async {
@@ -111,6 +113,15 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
             .await
         }
     }
+}
+
+/// Runs `rmw`, whose reply is the old value of `key`, as a read and a write, so that the value can be sent in pieces.
+async fn rmw_with_long_old_value(cx: &impl Keyspace, key: &[u8], rmw: Rmw<'_>) -> CommandResult {
+    if !cx.is_in_transaction() {
+        return Err(CommandError::NeedsOffload);
+    }
+    let old_value = string_reply(cx, cx.read_summary(cx.db(), key).await?, cx.now()).await?;
+    cx.rmw(cx.db(), key, &rmw.without_old_value()).await.map(|_| old_value)
 }
 
 /// Runs `op` on every key in `args` and sums the replies. As in Redis, `EXISTS a a` counts the key twice, but

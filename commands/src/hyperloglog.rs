@@ -17,7 +17,7 @@ use crate::keyspace::DynKeyspace;
 use crate::records::Records;
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler, Lookups, Traits};
-use crate::value::{string_of, write};
+use crate::value::{string_to_parse, write};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -192,15 +192,14 @@ async fn pfmerge(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
 }
 
 fn is_sketch(record: &Record, now: UnixMillis) -> bool {
-    matches!(string_of(record, now), Ok(Some(string)) if HyperLogLog::parse(&string).is_ok())
+    matches!(string_to_parse(record, now), Ok(Some(string)) if HyperLogLog::parse(&string).is_ok())
 }
 
 /// The union of the HyperLogLogs at `keys`, encoded as a string in Redis's HyperLogLog format.
 async fn read_union(cx: &dyn DynKeyspace, keys: ArgsIter<'_>) -> Result<Vec<u8>, CommandError> {
     let (footprint, mut union) = (Footprint::default(), None::<HyperLogLog>);
     for (record, _) in Records::read(cx, keys, &footprint).await?.into_records_with_counts() {
-        let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
-        let Some(string) = string_of(&record, cx.now())? else { continue };
+        let Some(string) = string_to_parse(&record, cx.now())? else { continue };
         let sketch = HyperLogLog::parse(&string).map_err(CommandError::from)?;
         match &mut union {
             Some(union) => drop(union.merge(&sketch)),

@@ -270,7 +270,7 @@ impl KeyView {
             return Err(CommandError::WRONG_TYPE);
         }
         // The string value of the record includes the committed sketches of all actors.
-        let string = self.string.as_ref().and_then(|record| record.view(self.now())?.text());
+        let string = self.string.as_ref().and_then(|record| record.text_to_parse(self.now()));
         let own_sketch = self
             .get_by_id(ElementId::sketch(self.env.actor))
             .and_then(|own_sketch| HyperLogLog::parse(own_sketch.value()).ok());

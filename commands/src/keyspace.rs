@@ -40,7 +40,8 @@ pub trait Keyspace: Environment + Sized {
 
     /// Like [`Keyspace::read`], but for a large collection, may return only a
     /// [summary](Record::encode_summary), which has the type, expiry and length, but no elements. A string is
-    /// always read in full.
+    /// always read in full. Outside a transaction, a read of a long string that only other nodes store fails with
+    /// [`CommandError::NeedsOffload`], because a transaction moves to such a node.
     async fn read_summary(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         Keyspace::read(self, db, key).await
     }
@@ -191,9 +192,6 @@ pub trait DynKeyspace: Environment {
     fn read<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
     fn read_summary<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
     fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
-    /// Reads `key` for a command that returns only a part or a property of its string. Does not fetch a long string
-    /// from another node, but fails with [`CommandError::NeedsOffload`], because a transaction moves to that node.
-    fn read_string_in_place<'a>(&'a self, key: &'a [u8]) -> Boxed<'a, Record>;
     fn peek<'a>(&'a self, db: u8, key: &'a [u8]) -> LocalBoxFuture<'a, Option<Record>>;
     fn write<'a>(
         &'a self,
@@ -225,18 +223,6 @@ impl<K: Keyspace> DynKeyspace for K {
 
     fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record> {
         Box::pin(Keyspace::read_metadata(self, db, key))
-    }
-
-    fn read_string_in_place<'a>(&'a self, key: &'a [u8]) -> Boxed<'a, Record> {
-        Box::pin(async move {
-            if self.is_in_transaction() {
-                return Keyspace::read_summary(self, self.db(), key).await;
-            }
-            match self.read_elements(key, || None).await {
-                Err(CommandError::Cluster(Failure::LargeCollection)) => Err(CommandError::NeedsOffload),
-                result => result,
-            }
-        })
     }
 
     fn peek<'a>(&'a self, db: u8, key: &'a [u8]) -> LocalBoxFuture<'a, Option<Record>> {

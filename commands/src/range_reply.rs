@@ -1,13 +1,15 @@
-//! Replies that list a range of a collection's elements, such as those of `HGETALL` and `ZRANGE`.
+//! Replies that list a range of a collection's elements, such as those of `HGETALL` and `ZRANGE`, or that return a
+//! range of a string that is stored in chunks.
 //!
 //! The range of a paged collection can be larger than memory. Such a *long reply* is produced in pieces, from a
 //! snapshot, as fast as the client reads it.
 
 use std::collections::VecDeque;
 use std::iter::Take;
+use std::ops::Range;
 
 use gyre_protocol::{Reply, Resp, Writer};
-use gyre_storage::{Element, ElementScan};
+use gyre_storage::{Element, ElementScan, Record, UnixMillis};
 use itertools::Itertools;
 
 /// The approximate maximum size of a piece, in bytes. A reply that takes more memory than this is long.
@@ -103,6 +105,19 @@ impl From<RangeReply> for LongReply {
                     rest.is_none()
                 })
             }
+            Shape::String(mut string) => {
+                let mut unwritten_len = Some(string.range.len());
+                LongReply::new(move |out, _, bytes_max| {
+                    out.extend(
+                        unwritten_len.take().into_iter().flat_map(|len| format!("${len}\r\n").into_bytes()),
+                    );
+                    out.extend(string.take_prefix(bytes_max));
+                    if string.range.is_empty() {
+                        out.extend(b"\r\n");
+                    }
+                    string.range.is_empty()
+                })
+            }
             Shape::Whole(reply) => reply.into(),
             Shape::Array(items) => LongReply::sequence(convert(items), |writer, len| writer.array(len)),
             Shape::Map(items) => LongReply::sequence(convert(items), |writer, len| writer.map(len / 2)),
@@ -171,6 +186,7 @@ pub struct RangeReply(Shape);
 #[derive(Clone, Debug)]
 enum Shape {
     Range(ElementRange),
+    String(StringRange),
     Whole(Reply),
     Array(Vec<RangeReply>),
     /// Keys alternate with their values.
@@ -182,6 +198,30 @@ struct ElementRange {
     elements: Take<ElementScan>,
     format: RangeFormat,
     is_header_written: bool,
+}
+
+/// A range of the bytes of a string in a snapshot.
+#[derive(Clone, Debug)]
+pub(crate) struct StringRange {
+    /// [`Record::text`] must return the string at `now`.
+    pub(crate) record: Record,
+    pub(crate) now: UnixMillis,
+    pub(crate) range: Range<usize>,
+}
+
+impl StringRange {
+    /// Removes and returns the first `len` bytes, or all if there are fewer. May read pages.
+    pub(crate) fn take_prefix(&mut self, len: usize) -> Vec<u8> {
+        let start = self.range.start;
+        self.range.start += len.min(self.range.len());
+        self.record.text(self.now).expect("the key holds a string").get(start..self.range.start).into_owned()
+    }
+}
+
+impl From<StringRange> for RangeReply {
+    fn from(string: StringRange) -> RangeReply {
+        RangeReply(Shape::String(string))
+    }
 }
 
 impl RangeReply {
@@ -221,6 +261,7 @@ impl RangeReply {
     pub(crate) fn memory_bytes(&self, bytes_max: usize) -> usize {
         match &self.0 {
             Shape::Range(range) => range.memory_bytes(bytes_max),
+            Shape::String(string) => string.range.len(),
             Shape::Whole(reply) => reply.memory_bytes(),
             Shape::Array(items) | Shape::Map(items) => {
                 items.iter().fold(0, |bytes, item| bytes + item.memory_bytes(bytes_max.saturating_sub(bytes)))
@@ -232,6 +273,7 @@ impl RangeReply {
     pub(crate) fn into_reply(self) -> Reply {
         match self.0 {
             Shape::Range(range) => range.format.reply(range.elements),
+            Shape::String(mut string) => Reply::Bulk(string.take_prefix(usize::MAX)),
             Shape::Whole(reply) => reply,
             Shape::Array(items) => Reply::Array(items.into_iter().map(RangeReply::into_reply).collect()),
             Shape::Map(items) => Reply::Map(items.into_iter().map(RangeReply::into_reply).tuples().collect()),

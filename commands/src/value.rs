@@ -7,16 +7,29 @@ use gyre_protocol::Reply;
 use gyre_storage::{ChunkedString, ElementKind, Elements, Record, UnixMillis, ValueView};
 
 use crate::collection::{encode_command, single_result};
-use crate::environment::Environment;
+use crate::environment::{Environment, read_pages};
 use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
-use crate::keyspace::DynKeyspace;
+use crate::keyspace::{DynKeyspace, finish_reply};
 use crate::operation::Rmw;
+use crate::range_reply::{QueryReply, StringRange};
 
 /// The string in `record` at `now`. The value of a counter is formatted as decimal text. Returns `None` if
 /// the key does not exist, and a `WRONGTYPE` error if it holds a collection.
 pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]>>, CommandError> {
     record.view(now).map(|view| view.text().ok_or(CommandError::WRONG_TYPE)).transpose()
+}
+
+/// Like [`string_of`], for a caller that only [parses](Record::text_to_parse) the string.
+pub(crate) fn string_to_parse(
+    record: &Record,
+    now: UnixMillis,
+) -> Result<Option<Cow<'_, [u8]>>, CommandError> {
+    if record.collection_kind(now).is_some() {
+        Err(CommandError::WRONG_TYPE)
+    } else {
+        Ok(record.text_to_parse(now))
+    }
 }
 
 /// The length of the string in `record` at `now`; 0 if there is none. A long string that was modified in
@@ -26,11 +39,12 @@ pub fn string_len(record: &Record, now: UnixMillis) -> usize {
     record.text(now).map_or_else(len_from_view, |text| text.len())
 }
 
-/// The size in bytes of the value that a client would read from `record` at `now`.
+/// The size in bytes of the value that a client would read from `record` at `now`. Approximate for a collection or a
+/// summary.
 pub fn value_bytes(record: &Record, now: UnixMillis) -> usize {
     match record.collection_kind(now) {
-        None => string_len(record, now),
-        Some(_) => record.elements().map_or(0, Elements::bytes),
+        None if !record.is_summary() => string_len(record, now),
+        _ => record.elements().map_or(0, Elements::bytes),
     }
 }
 
@@ -52,6 +66,35 @@ pub fn type_name(kind: Option<ElementKind>) -> &'static str {
 /// The string in `record` as a bulk reply, or null if the key does not exist.
 pub fn value_reply(record: &Record, now: UnixMillis) -> CommandResult {
     Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::Bulk(value.into_owned())))
+}
+
+/// Like [`value_reply`], but a long string of a paged record is [sent in pieces](finish_reply).
+pub async fn string_reply(cx: &dyn Environment, record: Record, now: UnixMillis) -> CommandResult {
+    if !record.is_paged() || !record.is_live(now) {
+        return value_reply(&record, now);
+    }
+    Box::pin(substring_reply(cx, record, now, |len| 0..len)).await
+}
+
+/// A bulk reply with a range of the string in `record`, which is empty if the key does not exist. `select` computes
+/// that range from the string's length. A long range of a paged record is [sent in pieces](finish_reply).
+pub(crate) async fn substring_reply(
+    cx: &dyn Environment,
+    record: Record,
+    now: UnixMillis,
+    select: impl Fn(usize) -> Range<usize> + Send + 'static,
+) -> CommandResult {
+    let reply = read_pages(cx, &[], move |_| match record.text(now) {
+        Some(text) => {
+            let string = StringRange { record: record.clone(), now, range: select(text.len()) };
+            Ok(QueryReply::of(string.into(), record.is_paged()))
+        }
+        None => with_string(&record, now, |text| {
+            let text = text.unwrap_or_default();
+            QueryReply::Whole(Reply::bulk(text.get(select(text.len()))))
+        }),
+    });
+    finish_reply(cx, reply.await?).await
 }
 
 /// Whether `key` exists in the connection's database.

@@ -59,7 +59,8 @@ impl RmwChain {
             key_hash: key.hash64(),
             levels,
             is_collection,
-            is_open: rmw.may_start_chain(),
+            // If the old value is too long, the command runs again in a transaction.
+            is_open: rmw.may_start_chain() && !rmw.returns_old_value(),
             encoded,
             second_offset: None,
         }

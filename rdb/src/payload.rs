@@ -56,7 +56,7 @@ pub(crate) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Encodes the `DUMP` payload of a collection from its [parts](Part), the first of which must be [`Part::Elements`]. The
+/// Encodes the `DUMP` payload of a collection or a string from its [parts](Part), the first of which must be [`Part::Elements`]. The
 /// caller passes all of them twice: first to [`PayloadWriter::measure`], and then to [`PayloadWriter::write`].
 #[derive(Clone, Default)]
 pub struct PayloadWriter {

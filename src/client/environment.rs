@@ -154,7 +154,10 @@ impl Keyspace for CommandContext {
     }
 
     async fn read_summary(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        CommandContext::read_summary(self, KeyRef::new(db, key), ReadMode::Record).await
+        match CommandContext::read_summary(self, KeyRef::new(db, key), ReadMode::Record).await? {
+            record if record.is_summary() && record.has_chunks() => Err(CommandError::NeedsOffload),
+            record => Ok(record),
+        }
     }
 
     async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
@@ -217,7 +220,7 @@ impl Keyspace for CommandContext {
             return Ok(records);
         }
         let records = gather(keys, async |key| {
-            let record = self.read_summary(key, ReadMode::Record).await?;
+            let record = Keyspace::read_summary(self, key.db, key.key).await?;
             // A transaction charges its own reads to the memory budget.
             if self.transaction().is_none() && !record.is_summary() {
                 footprint.add_read(self, key, &record)?;

@@ -108,7 +108,8 @@ pub fn assemble(cx: &CommandContext, reply: Reply) -> Reply {
 pub async fn send_if_deferred(cx: &CommandContext, sequence: u32, reply: Reply) -> Reply {
     let Reply::Deferred { node, cursor } = reply else { return reply };
     let (node, cursor) = (NodeId(node), cursor.to_le_bytes());
-    let position = ReplyPosition { connection_index: cx.connection_index, sequence };
+    let position =
+        cx.reply_position.unwrap_or(ReplyPosition { connection_index: cx.connection_index, sequence });
     let send = async {
         let first_piece = async |is_resp3| call(cx, node, &[READ_RANGE, NEXT, &cursor, &[is_resp3]]).await;
         let result = send_pieces(cx, position, node, first_piece).await;

@@ -214,9 +214,10 @@ fn commands_that_would_expand_sparse_strings_beyond_the_budget_are_rejected() {
     for line in ["DUMP 0".into(), format!("MGET{keys}")] {
         assert_fails(&client.run(&line), "OOM");
     }
-    for line in ["VC.GET 0", "PFCOUNT 0 1", "LCS 0 1"] {
+    for line in ["VC.GET 0", "LCS 0 1"] {
         assert_fails(&client.run(line), "OOM");
     }
+    assert_fails(&client.run("PFCOUNT 0 1"), "WRONGTYPE");
     assert_eq!(client.run("OBJECT ENCODING 0").text(), "raw");
     assert_eq!(client.run("DBSIZE"), integer_reply(20));
     // These commands expand only a part at a time.

@@ -5,7 +5,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::paged::{MEMORY_FLAGS, assert_bounded_memory};
 use crate::support::cluster::peer_bytes;
-use crate::support::{Cluster, Reply};
+use crate::support::{Client, Cluster, Reply, eventually_equals};
 
 type ByteOperation = fn(u8, u8) -> u8;
 
@@ -22,6 +22,11 @@ fn a_bitmap_larger_than_the_memory_is_counted_searched_combined_and_renamed_in_b
     assert_eq!(client.run("BITCOUNT bitmap"), Reply::Integer(BIT_COUNT - 1));
     let replies = client.pipeline(&["MULTI", "BITCOUNT bitmap 3 -6 BIT", "EXEC"].map(String::from));
     assert_eq!(replies[2], Reply::Array(vec![Reply::Integer(BIT_COUNT - 9)]));
+    assert!(client.run("PFADD bitmap x").error().starts_with("WRONGTYPE"));
+    assert!(client.run("PFCOUNT bitmap").error().starts_with("WRONGTYPE"));
+    assert_eq!(client.run("SET bitmap x IFEQ y"), Reply::Null);
+    let digest = client.run("DIGEST bitmap").text();
+    assert_eq!(client.run(&format!("DELEX bitmap IFDNE {digest}")), Reply::Integer(0));
     assert_eq!(client.run("BITOP NOT inverse bitmap"), Reply::Integer(BIT_COUNT / 8));
     assert_eq!(client.run("BITPOS inverse 1"), Reply::Integer(700_000_001));
     assert_eq!(client.run("RENAME bitmap renamed"), Reply::ok());
@@ -38,6 +43,15 @@ fn copies_and_bit_operations_of_chunked_strings_are_exact_on_every_node() {
     let (dense, mut sparse) = (random_bytes(300_001), random_bytes(5_000));
     let mut client = cluster.client(0);
     dense.chunks(100_000).for_each(|part| _ = client.call(&[b"APPEND", b"dense", part]).integer());
+    client.call(&[b"SET", b"plain", &dense]);
+    assert_eq!(client.run("DIGEST dense"), client.run("DIGEST plain"));
+    client.pipeline(&["SETBIT holes 30000000 1", "SETBIT holes 90000000 1"].map(String::from));
+    let searches =
+        ["BITCOUNT holes", "BITPOS holes 1", "BITPOS holes 1 30000001 -1 BIT", "BITPOS holes 0 1000000"];
+    assert_eq!(
+        client.pipeline(&searches.map(String::from)),
+        [2, 30_000_000, 90_000_000, 8_000_000].map(Reply::Integer)
+    );
     client.call(&[b"SET", b"sparse", &sparse, b"EX", b"1000"]);
     client.run("SETBIT sparse 4800000 0");
     sparse.resize(600_001, 0);
@@ -86,4 +100,86 @@ fn no_node_fetches_a_long_bitmap_to_read_a_part_of_it() {
     }
     let bytes = peer_bytes(&mut clients) - bytes_before;
     assert!(bytes < BYTES / 2, "{bytes} bytes");
+}
+
+/// Creates the string `key` of 40 MB. It is first set to a plain value, which the edits then rewrite as chunks.
+fn create_long_string(client: &mut Client, key: &str) -> Vec<u8> {
+    const PART_BYTES: usize = 200_000;
+    let value = Vec::from_iter((0..251).cycle().take(200 * PART_BYTES));
+    for (index, part) in value.chunks(PART_BYTES).enumerate() {
+        let reply = client.call(&[if index == 0 { b"SET" } else { b"APPEND" }, key.as_bytes(), part]);
+        assert!(!matches!(reply, Reply::Error(_)), "{reply:?}");
+    }
+    value
+}
+
+/// One of the four nodes is not a replica of the string.
+#[test]
+fn a_string_larger_than_the_memory_is_returned_by_every_node_in_bounded_memory() {
+    let cluster = Cluster::start_with(4, &MEMORY_FLAGS);
+    let bytes = create_long_string(&mut cluster.client(0), "k");
+    let (range, value) = (Reply::Bulk(bytes[7..bytes.len() - 2].to_vec()), Reply::Bulk(bytes));
+    for (index, mut client) in cluster.clients().into_iter().enumerate() {
+        // The transaction cannot move to a replica of `k`, because it changes the connection's state.
+        let lines = "GET k; GETRANGE k 7 -3; MGET none k; OBJECT ENCODING k; MEMORY USAGE k; GETEX k EX 1000; \
+                     TTL k; INCR k; INCRBYFLOAT k 1; SET k x NX GET; DUMP k; MULTI; SELECT 0; GET k; EXEC";
+        let mut replies = client.pipeline(&Vec::from_iter(lines.split("; ").map(String::from))).into_iter();
+        let mut next = || replies.next().unwrap();
+        assert!(next() == value && next() == range, "node {index}");
+        assert!(next() == Reply::Array(vec![Reply::Null, value.clone()]));
+        assert_eq!(next(), Reply::bulk("raw"));
+        assert!(next().integer() >= 40_000_000);
+        assert!(next() == value && (1..=1_000).contains(&next().integer()));
+        assert!(next().error().contains("not an integer") && next().error().contains("not a valid float"));
+        assert!(next() == value);
+        assert!(matches!(next(), Reply::Bulk(payload) if payload.len() == 40_000_016));
+        assert!(replies.last().unwrap().array()[1] == value);
+    }
+    let replies = cluster.client(0).pipeline(&["GETDEL k", "EXISTS k"].map(String::from));
+    assert!(replies == [value, Reply::Integer(0)]);
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
+fn the_streamed_payload_of_a_long_string_can_be_restored() {
+    let cluster = Cluster::start_with(1, &["--row-cache-size", "1mb"]);
+    let mut client = cluster.client(0);
+    let value = Reply::Bulk(create_long_string(&mut client, "k"));
+    let Reply::Bulk(payload) = client.run("DUMP k") else { panic!("no payload") };
+    assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &payload]), Reply::ok());
+    let replies = client.pipeline(&["GET copy", "GETSET k x", "EXPIRE k 1000", "GET k"].map(String::from));
+    assert!(replies == [value.clone(), value, Reply::Integer(1), Reply::bulk("x")]);
+}
+
+#[test]
+fn every_kind_of_repair_copies_a_string_larger_than_the_memory_in_bounded_memory() {
+    for (hint_bytes, repair_interval, level) in [("1mb", "0", "ONE"), ("0", "1", "ONE"), ("0", "0", "ALL")] {
+        let flags = ["--max-hint-bytes", hint_bytes, "--repair-interval", repair_interval];
+        let mut cluster = Cluster::start_with(3, &[&MEMORY_FLAGS[..], &flags].concat());
+        cluster.nodes[2].kill();
+        let value = Reply::Bulk(create_long_string(&mut cluster.client(0), "k"));
+        cluster.nodes[2].restart();
+        cluster.wait_until_ready();
+        let mut client = cluster.client(2);
+        client.run(&format!("CONSISTENCY {level}"));
+        eventually_equals("the replica has the string", &true, || {
+            client.run("STRLEN k") == Reply::Integer(40_000_000) && client.run("GET k") == value
+        });
+        assert_bounded_memory(&cluster);
+    }
+}
+
+#[test]
+fn a_replica_that_has_lost_its_disk_returns_a_long_string() {
+    let mut cluster = Cluster::start_with(3, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    client.run("CONSISTENCY ALL");
+    client.call(&[b"SET", b"k", &[b'x'; 300_000]]);
+    assert_eq!(client.run("APPEND k x"), Reply::Integer(300_001));
+    cluster.nodes[2].kill();
+    cluster.nodes[2].lose_disk();
+    cluster.nodes[2].restart();
+    let mut client = cluster.nodes[2].client_when_ready();
+    eventually_equals("the node serves", &Reply::Integer(300_001), || client.run("STRLEN k"));
+    assert!(client.run("GET k") == Reply::Bulk(vec![b'x'; 300_001]));
 }

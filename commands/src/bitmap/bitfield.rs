@@ -89,7 +89,7 @@ async fn bitfield_ro(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
 }
 
 async fn read_fields(cx: &dyn DynKeyspace, key: &[u8], subcommands: &[BitSubcommand]) -> CommandResult {
-    with_string(&cx.read_string_in_place(key).await?, cx.now(), |text| {
+    with_string(&cx.read_summary(cx.db(), key).await?, cx.now(), |text| {
         let text = text.unwrap_or_default();
         Reply::Array(
             subcommands.iter().map(|subcommand| Reply::Integer(subcommand.field.get_chunked(text))).collect(),

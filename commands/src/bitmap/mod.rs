@@ -90,7 +90,8 @@ fn bitcount(record: &Record, args: Args<'_>, now: UnixMillis) -> CommandResult {
             BitRange::resolve(text.len(), start, end, unit).filter(|_| !is_backward(start, end))
         };
         let count_ones = |(bytes, range)| bits::count_ones(&text.get(bytes), range);
-        Ok(number(range.into_iter().flat_map(BitRange::windows).map(count_ones).sum::<u64>()))
+        let windows = range.into_iter().flat_map(BitRange::windows).filter(|(bytes, _)| !text.is_hole(bytes));
+        Ok(number(windows.map(count_ones).sum::<u64>()))
     })?
 }
 
@@ -109,7 +110,8 @@ fn bitpos<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
             let Some(range) = BitRange::resolve(text.len(), start, end.unwrap_or(-1), unit) else {
                 return Ok(Reply::Integer(-1));
             };
-            let position = range.windows().find_map(|(bytes, range)| {
+            let mut windows = range.windows().filter(|(bytes, _)| !bit || !text.is_hole(bytes));
+            let position = windows.find_map(|(bytes, range)| {
                 Some(bytes.start as u64 * 8 + bits::find_bit(&text.get(bytes), range, bit)?)
             });
             Ok(match position {

@@ -9,12 +9,13 @@ use gyre_storage::{SpillSpace, UnixMillis, ValueView};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::bloom::filter::Filter;
-use crate::dump::{Decoded, from_payload, long_dump_reply, to_payload};
+use crate::dump::{Decoded, from_payload, long_dump_reply, long_string_dump_reply, to_payload};
 use crate::environment::{offload, read_pages};
 use crate::error::{CommandError, CommandResult};
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 use crate::operation::{Rmw, RmwReply, SetCondition};
+use crate::range_reply::StringRange;
 use crate::replace::replace;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
@@ -77,8 +78,12 @@ pub async fn dump_record(
     record: gyre_storage::Record,
     may_defer: bool,
 ) -> CommandResult {
+    let now = cx.now();
+    if let Some(len) = record.text(now).filter(|_| may_defer && record.is_paged()).map(|text| text.len()) {
+        return Ok(cx.defer_reply(long_string_dump_reply(StringRange { record, now, range: 0..len })));
+    }
     let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
-    let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
+    let Some(view) = record.view(now) else { return Ok(Reply::Null) };
     if let Some(text) = ValueView::text(view) {
         return Ok(Reply::Bulk(gyre_rdb::dump(&Value::String(text.into_owned()))));
     }

@@ -84,7 +84,8 @@ impl BulkWrite {
 
 impl RmwReply {
     /// Whether the last commands of an [`Rmw::Collection`](super::Rmw::Collection) have not run, because the first of
-    /// them [is too large](CommandError::NeedsOffload). Neither has an RMW that was chained to them.
+    /// them [is too large](CommandError::NeedsOffload). Neither has an RMW that was chained to them. An RMW
+    /// that [returns the old value](super::Rmw::returns_old_value) has the same reply if that value is too long.
     pub fn needs_offload(&self) -> bool {
         matches!(self, RmwReply::Replies(results) if matches!(results.last(), Some(Err(CommandError::NeedsOffload))))
     }

@@ -2,7 +2,7 @@
 
 use gyre_storage::{Cell, Record, StringEncoding, UnixMillis, ValueView, parse_integer};
 
-use super::{LiveValue, NewBody, NewRow, RmwEffect, RmwError, RmwReply};
+use super::{NewBody, NewRow, RmwEffect, RmwError, RmwReply};
 use crate::extended::Extended;
 
 /// Adds each of `deltas` in turn to the actor's counter cell. Returns one reply per delta, and one row that
@@ -33,6 +33,11 @@ pub(crate) fn add_all(
 
 /// The key's current value as an integer, or 0 if the key does not exist.
 pub(crate) fn current_value(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
+    if record.has_chunks()
+        && let Some(text) = record.text_to_parse(now)
+    {
+        return parse_integer(&text).ok_or(RmwError::NotAnInteger);
+    }
     match record.view(now) {
         None => Ok(0),
         Some(ValueView::Integer(number)) => Ok(number),
@@ -57,18 +62,14 @@ fn increment_row(record: &Record, now: UnixMillis, actor: u64, (value, delta): (
 }
 
 /// INCRBYFLOAT: writes the sum as text in a register row, and keeps the expiry.
-pub(super) fn add_float(
-    live_value: Option<&LiveValue<'_>>,
-    now: UnixMillis,
-    delta: &[u8],
-) -> Result<RmwEffect, RmwError> {
-    let current = match live_value {
-        Some(live_value) => Extended::parse(&live_value.value).ok_or(RmwError::NotAFloat)?,
+pub(super) fn add_float(record: &Record, now: UnixMillis, delta: &[u8]) -> Result<RmwEffect, RmwError> {
+    let current = match record.text_to_parse(now) {
+        Some(text) => Extended::parse(&text).ok_or(RmwError::NotAFloat)?,
         None => Extended::ZERO,
     };
     let delta = Extended::parse(delta).ok_or(RmwError::NotAFloat)?;
     let sum = current.checked_add(delta).ok_or(RmwError::NotFinite)?;
     let text = sum.to_text().into_bytes();
-    let row = LiveValue::row_with_value(live_value, text.clone(), Some(StringEncoding::Embstr), now);
+    let row = NewRow::register(text.clone(), Some(StringEncoding::Embstr), record.expiry(now), now);
     Ok(RmwEffect::write(row, RmwReply::Bytes(text)))
 }

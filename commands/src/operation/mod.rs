@@ -45,7 +45,7 @@ use gyre_storage::{Body, Cell, KeyRef, Patch, Record, Row, StringEncoding, UnixM
 
 use edit::StringEditor;
 
-use crate::error::CommandResult;
+use crate::error::{CommandError, CommandResult};
 
 pub use crate::error::RmwError;
 pub use bulk::BulkWrite;
@@ -250,6 +250,21 @@ impl<'a> Rmw<'a> {
     /// Whether the reply contains the key's previous value, if it had one.
     pub fn returns_old_value(&self) -> bool {
         matches!(self, Rmw::Set { get: true, .. } | Rmw::GetDelete | Rmw::GetExpire { .. })
+    }
+
+    /// The RMW that writes the same row as one that [returns the old value](Rmw::returns_old_value).
+    pub(crate) fn without_old_value(self) -> Rmw<'a> {
+        match self {
+            Rmw::Set { value, encoding, condition, expiry, .. } => {
+                Rmw::Set { value, encoding, condition, expiry, get: false }
+            }
+            Rmw::GetDelete => Rmw::Delete,
+            Rmw::GetExpire { expiry: ExpiryChange::At(at) } => {
+                Rmw::Expire { at, condition: ExpireCondition::default() }
+            }
+            Rmw::GetExpire { expiry: ExpiryChange::Clear } => Rmw::Persist,
+            _ => unreachable!("no other write returns the old value"),
+        }
     }
 
     /// Whether the RMW reads the key's value, and not only its existence and expiry.
@@ -487,6 +502,10 @@ fn length_reply(bytes: usize) -> RmwReply {
     RmwReply::Integer(i64::try_from(bytes).unwrap_or(i64::MAX))
 }
 
+/// The reply of an RMW does not hold a longer string of a paged record. The command must instead read the string in a
+/// transaction, which sends it in pieces.
+const OLD_VALUE_BYTES_MAX: usize = 1 << 20;
+
 /// The part of [`apply`](crate::rmw::apply) for the RMWs that cannot be part of a group commit.
 pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
     let changes_expiry = matches!(rmw, Rmw::Expire { .. } | Rmw::Persist);
@@ -494,6 +513,10 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
     // A long string's expiry is stored in a separate row, like a collection's, to avoid rewriting the value.
     if record.collection_kind(now).is_some() || changes_expiry && is_long() {
         return elements::apply(rmw, record, now);
+    }
+    let is_streamed = || record.text(now).is_some_and(|text| text.len() > OLD_VALUE_BYTES_MAX);
+    if rmw.returns_old_value() && record.is_paged() && is_streamed() {
+        return Ok(RmwEffect::reply_only(RmwReply::Replies(vec![Err(CommandError::NeedsOffload)])));
     }
     let editor = || StringEditor::new(record, now);
     let live_value = || LiveValue::from_record(record, now);
@@ -526,7 +549,7 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
         Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {
             unreachable!("an RMW with a context must use apply_in_context")
         }
-        Rmw::AddFloat { delta } => counter::add_float(live_value().as_ref(), now, delta),
+        Rmw::AddFloat { delta } => counter::add_float(record, now, delta),
         Rmw::Delete => Ok(set::delete_if(record.is_live(now))),
         Rmw::DeleteIfVersion { version } => {
             Ok(set::delete_if(record.is_live(now) && record.newest_version() <= version))

@@ -1,14 +1,14 @@
 //! Compare-and-set and compare-and-delete on strings: `SET … IFEQ` and its variants, `DELEX`, `DELIFEQ` and `DIGEST`.
 
 use gyre_protocol::{Args, Reply};
-use gyre_storage::{Record, UnixMillis};
+use gyre_storage::{CHUNK_BYTES, ChunkedString, Record, UnixMillis};
 
 use crate::error::CommandError;
 use crate::operation::{Rmw, SetCondition};
 use crate::options::{Comparison, parse_set};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyFlags, KeyOp, KeyResult, StringUpdate, Traits};
-use crate::value::string_of;
+use crate::value::with_string;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -23,24 +23,37 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("key value").since("9.0.0")
         .summary("Delete a string if it has the given value, as when releasing a lock"),
     Group::String.command("digest", 2, Handler::Key(|_, _| Ok(KeyOp::read(|record, _, now| {
-        Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::text(digest(&value))))
+        with_string(record, now, |value| value.map_or(Reply::Null, |value| Reply::text(digest(value))))
     }))))
         .flags("readonly fast").key_specs(&[key("RO access")]).arguments("key").since("8.4.0")
         .complexity("O(B) for a string of B bytes")
         .summary("Compute the XXH3 hash of a string, for the options IFDEQ and IFDNE"),
 ];
 
-fn digest(value: &[u8]) -> String {
-    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(value))
+fn digest(value: ChunkedString<'_>) -> String {
+    const PART_BYTES: usize = 64 * CHUNK_BYTES;
+    let mut hasher = xxhash_rust::xxh3::Xxh3Default::new();
+    (0..value.len())
+        .step_by(PART_BYTES)
+        .for_each(|start| hasher.update(&value.get(start..start + PART_BYTES)));
+    format!("{:016x}", hasher.digest())
 }
 
-fn holds(comparison: Comparison, operand: &[u8], value: Option<&[u8]>) -> Result<bool, CommandError> {
+fn is_equal(value: Option<ChunkedString<'_>>, operand: &[u8]) -> bool {
+    value.is_some_and(|value| value.len() == operand.len() && value.get(0..operand.len()) == operand)
+}
+
+fn holds(
+    comparison: Comparison,
+    operand: &[u8],
+    value: Option<ChunkedString<'_>>,
+) -> Result<bool, CommandError> {
     let is_equal = match value.filter(|_| comparison.is_by_digest) {
         Some(_) if operand.len() != 16 => {
             return Err(CommandError::text("ERR must be exactly 16 hexadecimal characters"));
         }
         Some(value) => operand.eq_ignore_ascii_case(digest(value).as_bytes()),
-        None => value == Some(operand),
+        None => is_equal(value, operand),
     };
     Ok(is_equal == comparison.expects_equal)
 }
@@ -55,7 +68,7 @@ pub(super) fn set<'a>(
     let (comparison, operand) = options.comparison.ok_or(CommandError::SYNTAX)?;
     let unmet_condition = if record.is_live(now) { SetCondition::Nx } else { SetCondition::Xx };
     let is_set = options.condition != unmet_condition
-        && holds(comparison, operand, string_of(record, now)?.as_deref())?;
+        && with_string(record, now, |value| holds(comparison, operand, value))??;
     let reply = match (options.get, is_set) {
         (true, _) => crate::value::value_reply(record, now)?,
         (false, true) => Reply::Ok,
@@ -79,11 +92,13 @@ fn delex<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
     match args.len() {
         2 => Ok(KeyOp::rmw(Rmw::Delete)),
         4 => Ok(KeyOp::Update(|record, args, now| {
-            let Some(value) = string_of(record, now).map_err(|_| NOT_A_STRING)? else {
-                return Ok(delete_if(false));
-            };
-            holds(Comparison::from_option(args.arg(2)).ok_or(BAD_CONDITION)?, args.arg(3), Some(&value))
-                .map(delete_if)
+            let is_deleted = with_string(record, now, |value| match value {
+                Some(_) => {
+                    holds(Comparison::from_option(args.arg(2)).ok_or(BAD_CONDITION)?, args.arg(3), value)
+                }
+                None => Ok(false),
+            });
+            is_deleted.map_err(|_| NOT_A_STRING)?.map(delete_if)
         })),
         _ => Err(CommandError::text("ERR wrong number of arguments for 'delex' command")),
     }
@@ -91,7 +106,7 @@ fn delex<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
 
 fn delifeq<'a>(_: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
     Ok(KeyOp::Update(|record, args, now| {
-        Ok(delete_if(string_of(record, now)?.as_deref() == Some(args.arg(2))))
+        with_string(record, now, |value| delete_if(is_equal(value, args.arg(2))))
     }))
 }
 

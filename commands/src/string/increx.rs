@@ -12,7 +12,7 @@ use crate::operation::ExpiryChange;
 use crate::options::{TimeFormat, parse_expiry_time};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, KeyOp, StringUpdate};
-use crate::value::string_of;
+use crate::value::string_to_parse;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -163,7 +163,7 @@ impl<'a> Options<'a> {
             return Err(CommandError::text("ERR LBOUND can't be greater than UBOUND"));
         }
         let expiry = self.expiry(record, now)?;
-        let old = string_of(record, now)?.map_or(Ok(N::ZERO), |text| N::parse_as(&text, "value"))?;
+        let old = string_to_parse(record, now)?.map_or(Ok(N::ZERO), |text| N::parse_as(&text, "value"))?;
         old.add(N::ZERO).ok_or(CommandError::text("ERR value cannot be Infinity"))?;
         let new = match old.add(increment) {
             Some(sum) if min <= sum && sum <= max => sum,

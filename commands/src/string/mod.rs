@@ -6,17 +6,18 @@ pub(crate) mod lcs;
 pub(crate) mod multi_key;
 mod subsequence;
 
-use gyre_protocol::{Args, Reply};
+use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{Record, UnixMillis};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::bitmap::bits::{clamp_range, is_backward};
 use crate::error::{CommandError, CommandResult};
+use crate::keyspace::DynKeyspace;
 use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use crate::options::{self, SetOptions, TimeFormat};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, KeyEnv, KeyFlags, KeyOp, KeyResult, Traits};
-use crate::value::with_string;
+use crate::value::{substring_reply, with_string};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -79,11 +80,11 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("key offset:integer value").since("2.2.0")
         .complexity("O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks")
         .summary("Write bytes into a string, starting at an offset, and pad the string with zeros as needed"),
-    Group::String.command("getrange", 4, Handler::Key(getrange))
+    Group::String.command("getrange", 4, Handler::Keys(|cx, args| Box::pin(getrange(cx, args))))
         .flags("readonly").key_specs(&[key("RO access")])
         .arguments("key start:integer end:integer").since("2.4.0").complexity("O(B) for B bytes returned")
         .summary("Read the bytes between two offsets, inclusive; negative offsets count from the end"),
-    Group::String.command("substr", 4, Handler::Key(getrange))
+    Group::String.command("substr", 4, Handler::Keys(|cx, args| Box::pin(getrange(cx, args))))
         .flags("readonly").key_specs(&[key("RO access")])
         .arguments("key start:integer end:integer").since("1.0.0").complexity("O(B) for B bytes returned")
         .deprecated("2.0.0", "`GETRANGE`")
@@ -188,17 +189,14 @@ fn setrange<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
 }
 
 /// `GETRANGE key start end`, and `SUBSTR`, its old name.
-fn getrange<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
-    // Reject invalid arguments before the key is read.
-    parse_i64(args.arg(2)).and(parse_i64(args.arg(3)))?;
-    Ok(KeyOp::read(|record, args, now| {
-        let (start, end) = (parse_i64(args.arg(2))?, parse_i64(args.arg(3))?);
-        with_string(record, now, |text| {
-            let text = text.unwrap_or_default();
-            let range = clamp_range(text.len(), start, end).filter(|_| !is_backward(start, end));
-            Reply::Bulk(range.map(|(start, end)| text.get(start..end).into_owned()).unwrap_or_default())
-        })
-    }))
+async fn getrange(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let (start, end) = (parse_i64(args.get(2))?, parse_i64(args.get(3))?);
+    let select = move |len| {
+        clamp_range(len, start, end)
+            .filter(|_| !is_backward(start, end))
+            .map_or(0..0, |(start, end)| start..end)
+    };
+    substring_reply(cx, cx.read_summary(cx.db(), args.get(1)).await?, cx.now(), select).await
 }
 
 /// `INCRBY key increment`.

@@ -3,7 +3,7 @@
 //! Each of these commands runs as a transaction if it names several keys, and is therefore atomic.
 
 use gyre_protocol::{OwnedArgs, Reply};
-use gyre_storage::ValueView;
+use gyre_storage::{Record, ValueView};
 use itertools::Itertools;
 
 use crate::args::parse_at_least;
@@ -13,10 +13,11 @@ use crate::gather::gather;
 use crate::keyspace::{DynKeyspace, Pair};
 use crate::operation::Rmw;
 use crate::options::{SetCondition, SetOptions, parse_set_options};
+use crate::range_reply::PIECE_BYTES;
 use crate::records::Records;
 use crate::spec::key_spec::{counted_pairs, keys};
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
-use crate::value::{exists, string_len};
+use crate::value::{exists, string_len, string_reply};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -52,10 +53,21 @@ async fn mget(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let footprint = Footprint::default();
     let (records, now) = (Records::read(cx, args.from(1), &footprint).await?, cx.now());
     // Charge the values to the node's memory budget before they are copied into the reply.
-    records.iter().try_for_each(|record| footprint.add_value(cx, string_len(record, now)))?;
-    // A key that holds a collection yields null, like a missing key.
-    let texts = records.iter().map(|record| record.view(now).and_then(ValueView::text));
-    Ok(Reply::Array(texts.map(|text| text.map_or(Reply::Null, Reply::bulk)).collect()))
+    let is_deferred =
+        |record: &Record| record.is_paged() && record.text(now).is_some() && cx.can_defer_reply();
+    let len =
+        |record| string_len(record, now).min(if is_deferred(record) { PIECE_BYTES } else { usize::MAX });
+    records.iter().try_for_each(|record| footprint.add_value(cx, len(record)))?;
+    let mut replies = Vec::with_capacity(records.iter().len());
+    for record in records.iter() {
+        replies.push(if is_deferred(record) {
+            string_reply(cx, record.clone(), now).await?
+        } else {
+            // A key that holds a collection yields null, like a missing key.
+            record.view(now).and_then(ValueView::text).map_or(Reply::Null, Reply::bulk)
+        });
+    }
+    Ok(cx.assemble_reply(Reply::Array(replies)))
 }
 
 /// `MSET key value …`.

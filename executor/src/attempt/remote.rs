@@ -79,7 +79,8 @@ pub(crate) async fn serve_remote_key(
 }
 
 impl<S: Default> Attempt<S> {
-    /// Adds a summary of `key` to the read set. Falls back to the whole record if there is no usable summary.
+    /// Adds a summary of `key` to the read set. Falls back to the whole record if there is no usable summary, or if
+    /// the key holds a string, because commands expect a summary only in place of a collection.
     pub(super) async fn add_remote_key(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) {
         if self.read_source == ReadSource::AllReplicas {
             // This read serves only to trigger read repair on every replica.
@@ -87,7 +88,9 @@ impl<S: Default> Attempt<S> {
         }
         let summary = fetch_record_summary(host, key, self.level()).await;
         summary.iter().for_each(|summary| self.narrow_validity(host, summary));
-        if !summary.is_some_and(|summary| self.write_set.borrow_mut().add_summary(key, summary)) {
+        let is_string = summary.as_ref().is_some_and(Record::has_chunks);
+        if !summary.is_some_and(|summary| self.write_set.borrow_mut().add_summary(key, summary)) || is_string
+        {
             self.fetch_whole(host, key).await;
         } else if let Err(error) = host.charge_read(&self.state, key, &Record::ABSENT) {
             self.exceed_limit(error);

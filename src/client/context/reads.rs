@@ -25,7 +25,7 @@ impl CommandContext {
     }
 
     /// As [`CommandContext::read`], but returns a [summary](Record::encode_summary) of a large collection
-    /// that this node does not store.
+    /// that this node does not store. Outside a transaction, the same applies to a string that is stored in chunks.
     pub async fn read_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Result<Record, CommandError> {
         let tracking_handle = self.caches_key(key).then(|| self.begin_tracking(key));
         let outcome = self.fetch_record_summary(key, read_mode).await;

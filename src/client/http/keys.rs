@@ -108,7 +108,10 @@ pub async fn handle_key(caller: &Caller<'_>, request: Request<Incoming>) -> Resu
 
 async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result<HttpResponse, Problem> {
     let (cx, params) = caller.parse_and_authorize(request, &["consistency", "mode", "db"], &[b"get", key])?;
-    let record = gyre_commands::Keyspace::read_summary(&cx, params.db, key).await?;
+    let record = match gyre_commands::Keyspace::read_summary(&cx, params.db, key).await {
+        Err(gyre_commands::CommandError::NeedsOffload) => cx.read(params.db, key).await?,
+        result => result?,
+    };
     if record.collection_kind(cx.now()).is_some() {
         return Err(Problem::new(
             StatusCode::CONFLICT,

@@ -12,6 +12,7 @@ use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::Flags;
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
+use gyre_commands::value::string_reply;
 use gyre_commands::{CommandError, CommandResult, CommandSpec, QueryReply, Traits, execute, table};
 use gyre_executor::RmwChain;
 use gyre_protocol::{Args, Reply, Resp, Writer};
@@ -52,21 +53,36 @@ impl Session {
             (_, outcome) => outcome,
         };
         match (outcome, self.pipeline.take_retained(sequence)) {
+            (Outcome::Record(record), _)
+                if matches!(pending.shape, ReplyShape::Value) && record.is_paged() && record.has_chunks() =>
+            {
+                self.send_string_in_task(sequence, &pending, record, tick);
+            }
             (Outcome::Record(record), request) if record.is_paged() => {
                 self.complete_paged_read(sequence, &pending, request, &record, tick);
             }
             (Outcome::Record(record), request) => {
                 self.complete_read(sequence, &pending, request.as_deref(), &record, tick);
             }
-            (Outcome::Failed(Failure::LargeCollection), Some(request)) if pending.access == Access::Read => {
+            (Outcome::Failed(Failure::LargeCollection), Some(request))
+                if matches!(pending.access, Access::Read | Access::DiskRead) =>
+            {
                 self.read_in_task(sequence, pending.command, *request, tick);
             }
-            // A write's request is retained only if clients of this node use client-side caching.
-            (outcome @ (Outcome::Written(_) | Outcome::RmwDone(_)), Some(request)) => {
+            (Outcome::RmwDone(reply), Some(request)) if reply.needs_offload() => {
+                let (db, levels) = (request.db.into(), request.levels);
+                let cx = CommandContext { db, levels, ..CommandContext::new(tick.worker, self, false) };
+                let write =
+                    async move |cx: &CommandContext| execute(cx, pending.command, &request.arguments).await;
+                self.complete_in_task(sequence, cx, write);
+            }
+            (outcome @ (Outcome::Written(_) | Outcome::RmwDone(_)), Some(request))
+                if tick.node.are_keys_tracked() =>
+            {
                 self.invalidate_and_complete(sequence, &request, outcome, tick);
             }
-            (Outcome::Written(_), None) => self.complete_with(sequence, |writer| writer.ok(), None, tick),
-            (Outcome::RmwDone(reply), None) => {
+            (Outcome::Written(_), _) => self.complete_with(sequence, |writer| writer.ok(), None, tick),
+            (Outcome::RmwDone(reply), _) => {
                 let unanswered = self.complete_rmw(sequence, Ok(reply), tick);
                 self.fail_chain(unanswered, &MISSING_REPLY.into(), tick);
             }
@@ -124,6 +140,14 @@ impl Session {
         self.complete_reply(sequence, &reply, tick);
     }
 
+    /// Completes a `GET` of the paged string in `record`, which may not fit in memory.
+    #[cold]
+    fn send_string_in_task(&self, sequence: u32, pending: &PendingCommand, record: Record, tick: &Tick<'_>) {
+        let (cx, now) = (CommandContext::new(tick.worker, self, false), read_time(pending, tick));
+        self.connections.metrics.count_lookup(record.is_live(now));
+        self.complete_in_task(sequence, cx, async move |cx| string_reply(cx, record, now).await);
+    }
+
     /// Retries a read of a large collection in a task, which can read a part of the collection or run the
     /// command on the key's primary.
     fn read_in_task(
@@ -133,14 +157,26 @@ impl Session {
         request: RetainedRequest,
         tick: &Tick<'_>,
     ) {
-        let (worker, connections, index) = (Rc::clone(tick.worker), Rc::clone(&self.connections), self.index);
-        let cx = CommandContext::without_connection(worker, connections, request.db, request.levels)
-            .replying_to(self, sequence);
+        let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
+        let cx = CommandContext::without_connection(worker, connections, request.db, request.levels);
+        self.complete_in_task(sequence, cx, async move |cx| execute(cx, command, &request.arguments).await);
+    }
+
+    /// Completes the command with the number `sequence` with the result of `run`, which may be a long reply.
+    fn complete_in_task(
+        &self,
+        sequence: u32,
+        cx: CommandContext,
+        run: impl AsyncFnOnce(&CommandContext) -> CommandResult + 'static,
+    ) {
+        let cx = CommandContext { accepts_deferred_reply: true, ..cx.replying_to(self, sequence) };
+        let (index, permit) = (self.index, Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
-            let reply = execute(&cx, command, &request.arguments).await.unwrap_or_else(Reply::from);
+            let reply = send_if_deferred(&cx, sequence, run(&cx).await.unwrap_or_else(Reply::from)).await;
             cx.connections().with_session(cx.worker(), index, |session, tick| {
                 session.complete_reply(sequence, &reply, tick);
             });
+            drop(permit);
         });
     }
 

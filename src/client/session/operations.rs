@@ -146,6 +146,10 @@ impl Session {
         let Some(sequence) = self.begin_write(request, access, shape, tick) else {
             return Dispatch::MustWait;
         };
+        if matches!(shape, ReplyShape::Rmw { returns_value: true, .. }) {
+            // If the value is too long for the reply of an RMW, the command runs again in a task.
+            self.retain(request.args.to_owned());
+        }
         let chain = RmwChain::new(key, levels, step);
         self.open_chains.push(OpenChain { chain, first_sequence: sequence, last_sequence: sequence });
         Dispatch::Handled

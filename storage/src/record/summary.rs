@@ -7,9 +7,10 @@ use crate::wire::{Reader, put_length_prefixed};
 
 impl Record {
     /// Encodes a *summary*: a record without the collection's elements, but with the same digest, newest
-    /// version, type, expiry, element counts and size. Returns `None` if the key has a string.
+    /// version, type, expiry, element counts and size. Returns `None` if the key has a string that is not stored in
+    /// chunks.
     pub fn encode_summary(&self) -> Option<Vec<u8>> {
-        if self.has_string() {
+        if self.has_string() && !self.has_chunks() {
             return None;
         }
         let (projection, mut out) = (self.clone().project(Projection::NO_ELEMENTS), Vec::new());

@@ -115,7 +115,7 @@ impl WriteSet {
     /// Evaluates `request` on a replica's `record` of `key`, and returns the response.
     ///
     /// # Errors
-    /// If the request is malformed, or if the RMW creates a string, which has no summary.
+    /// If the request is malformed, or if the RMW creates a string, which cannot be a remote key.
     pub fn evaluate(
         key: KeyRef<'_>,
         mut record: Record,
@@ -158,7 +158,8 @@ impl WriteSet {
         let mut out = vec![DONE];
         out.extend((copy.repeated_name_bytes as u64).to_le_bytes());
         let entry = copy.entry_mut(key);
-        put_length_prefixed(&mut out, &entry.current.encode_summary().ok_or(Malformed)?);
+        let summary = entry.current.encode_summary().filter(|_| !entry.current.has_chunks());
+        put_length_prefixed(&mut out, &summary.ok_or(Malformed)?);
         put_length_prefixed(&mut out, entry.written_rows.encoded());
         entry.dependencies.put(&mut out);
         reply.encode(&mut out);

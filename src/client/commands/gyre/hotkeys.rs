@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use gyre_cluster::coordinator::HotKey;
+use gyre_cluster::coordinator::{HotKey, ReadMode};
 use gyre_commands::args::{number, parse_i64};
 use gyre_commands::gather::gather;
 use gyre_commands::value::value_bytes;
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{OwnedArgs, Reply};
+use gyre_storage::KeyRef;
 
 use crate::client::state::CommandContext;
 
@@ -23,7 +24,7 @@ pub async fn hotkeys(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let count = usize::try_from(count.clamp(0, COUNT_MAX)).unwrap_or_default();
     let keys = hottest_keys(cx, count).await;
     let entries = gather(keys, |((db, key), (reads, writes))| async move {
-        let record = gyre_commands::Keyspace::read_summary(cx, db, &key).await?;
+        let record = cx.read_summary(KeyRef::new(db, &key), ReadMode::Record).await?;
         Ok::<_, CommandError>(Reply::map([
             ("key", Reply::Bulk(key)),
             ("db", Reply::Integer(db.into())),
