@@ -71,9 +71,16 @@ impl Connections {
     ) {
         let Some(connection) = self.get(index) else { return };
         worker.step(|tick| {
-            complete(&mut connection.session.borrow_mut(), tick);
+            self.count_output(&mut connection.session.borrow_mut(), |session| complete(session, tick));
             self.after_completion(&connection);
         });
+    }
+
+    /// Runs `work`, and adds the replies that it has encoded to the unflushed bytes.
+    pub(super) fn count_output(&self, session: &mut Session, work: impl FnOnce(&mut Session)) {
+        let bytes_before = session.pipeline.out.len();
+        work(session);
+        self.unflushed_bytes.update(|bytes| bytes + session.pipeline.out.len().saturating_sub(bytes_before));
     }
 
     /// Schedules `connection` to be flushed after one of its commands has completed. If its next request is

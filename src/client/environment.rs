@@ -156,7 +156,10 @@ impl Keyspace for CommandContext {
     async fn read_summary(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         match CommandContext::read_summary(self, KeyRef::new(db, key), ReadMode::Record).await? {
             record if record.is_summary() && record.has_chunks() => Err(CommandError::NeedsOffload),
-            record => Ok(record),
+            record => {
+                self.worker().wait_for_flush().await;
+                Ok(record)
+            }
         }
     }
 
@@ -194,7 +197,9 @@ impl Keyspace for CommandContext {
         key: &[u8],
         ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
-        CommandContext::read_elements(self, self.db(), key, ReadMode::Record, ids).await
+        let record = CommandContext::read_elements(self, self.db(), key, ReadMode::Record, ids).await?;
+        self.worker().wait_for_flush().await;
+        Ok(record)
     }
 
     async fn read_on_primary(&self, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {

@@ -57,13 +57,6 @@ impl Connections {
         self.queue_for_flush(connection);
     }
 
-    /// Runs `work`, and adds the replies that it has encoded to the unflushed bytes.
-    fn count_output(&self, session: &mut Session, work: impl FnOnce(&mut Session)) {
-        let bytes_before = session.pipeline.out.len();
-        work(session);
-        self.unflushed_bytes.update(|bytes| bytes + session.pipeline.out.len().saturating_sub(bytes_before));
-    }
-
     /// Schedules a flush of the invalidation messages (for client-side caching) that were just added to the
     /// output of `connection`. If the connection's unsent output exceeds the memory budget, closes the
     /// connection instead. The alternative, delaying or dropping an invalidation, would leave a stale entry

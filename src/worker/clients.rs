@@ -170,7 +170,7 @@ pub trait Clients {
     /// Releases the requests held back by backpressure, so that they can [resume](Clients::resume).
     fn release_backpressured(&self);
 
-    /// By how many bytes outcomes and new requests have grown the output buffers since the last [flush](Clients::flush).
+    /// The size of the replies that have been encoded since the last [flush](Clients::flush), in bytes.
     fn unflushed_bytes(&self) -> usize;
 
     /// Sends the replies that are ready, without blocking. Called at the end of an event-loop iteration.

@@ -5,6 +5,7 @@
 //! on different connections at the same time, instead of waiting for each other.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,22 +30,28 @@ const FAST_READ_LATENCY_MAX: Duration = Duration::from_micros(40);
 const FAST_BATCHES_MAX: usize = 2;
 /// A batch waits at most this long for earlier ones, in case they turn out to be slow.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(10);
-/// Once the records of a batch add up to the size of a spill buffer divided by this number, they are passed to the
-/// coordinator before the batch continues. Every disk thread may hold that much.
-const BATCH_BYTES_DIVISOR: usize = 4;
 
 /// The state by which a worker schedules its batches.
-#[derive(Debug)]
 pub(super) struct DiskReadScheduler {
     /// The mean duration of a read in the latest batch.
     latency: Cell<Duration>,
     /// A batch of fast reads holds one of these locks while it runs.
     permits: RefCell<[Arc<Mutex<()>>; FAST_BATCHES_MAX]>,
+    /// The batches that have started, and whose records the worker has not collected. There is at most one for each
+    /// disk thread, because records would otherwise pile up in memory if the threads are faster than the worker.
+    running_count: Cell<usize>,
+    /// The batches that wait because of that limit.
+    queue: RefCell<VecDeque<vec::IntoIter<DiskRead>>>,
 }
 
 impl Default for DiskReadScheduler {
     fn default() -> DiskReadScheduler {
-        DiskReadScheduler { latency: Cell::new(BATCH_DURATION), permits: RefCell::default() }
+        DiskReadScheduler {
+            latency: Cell::new(BATCH_DURATION),
+            permits: RefCell::default(),
+            running_count: Cell::new(0),
+            queue: RefCell::default(),
+        }
     }
 }
 
@@ -53,6 +60,13 @@ impl DiskReadScheduler {
     fn full_batch_count(&self, read_count: usize) -> usize {
         let duration_ns = self.latency.get().as_nanos() * read_count as u128;
         usize::try_from(duration_ns / BATCH_DURATION.as_nanos()).unwrap_or(usize::MAX).min(DISK_THREADS_MAX)
+    }
+
+    /// Removes the oldest batch from the queue and counts it as running, unless too many are.
+    fn next_batch(&self) -> Option<vec::IntoIter<DiskRead>> {
+        let batch = self.queue.borrow_mut().pop_front_if(|_| self.running_count.get() < DISK_THREADS_MAX)?;
+        self.running_count.update(|count| count + 1);
+        Some(batch)
     }
 
     /// The lock that the next batch waits for, unless reads are slow. The locks are assigned round-robin.
@@ -77,7 +91,7 @@ struct BatchOutput {
     results: Vec<(DiskRead, ReadResult)>,
     /// The mean duration of those reads.
     latency: Duration,
-    /// The reads that the [size limit](BATCH_BYTES_DIVISOR) has postponed.
+    /// The reads that were postponed because the records of the batch had reached their size limit.
     remaining_reads: vec::IntoIter<DiskRead>,
 }
 
@@ -97,7 +111,17 @@ impl Worker {
         let batch_len = reads.len().div_ceil(self.disk_reads.full_batch_count(reads.len()).max(1));
         let mut reads = reads.into_iter();
         while reads.len() > 0 {
-            self.start_batch(reads.by_ref().take(batch_len).collect::<Vec<_>>().into_iter());
+            self.submit_batch(reads.by_ref().take(batch_len).collect::<Vec<_>>().into_iter());
+        }
+    }
+
+    /// Queues `reads` unless it is empty, and starts the oldest queued batch if the limit allows it.
+    fn submit_batch(self: &Rc<Self>, reads: vec::IntoIter<DiskRead>) {
+        if reads.len() > 0 {
+            self.disk_reads.queue.borrow_mut().push_back(reads);
+        }
+        if let Some(reads) = self.disk_reads.next_batch() {
+            self.start_batch(reads);
         }
     }
 
@@ -111,9 +135,8 @@ impl Worker {
             let BatchOutput { results, latency, remaining_reads } = output.await;
             worker.disk_reads.latency.set(latency);
             worker.step(|tick| results.into_iter().for_each(|(read, result)| deliver(tick, read, result)));
-            if remaining_reads.len() > 0 {
-                worker.start_batch(remaining_reads);
-            }
+            worker.disk_reads.running_count.update(|count| count - 1);
+            worker.submit_batch(remaining_reads);
         });
     }
 }
@@ -121,13 +144,14 @@ impl Worker {
 /// Waits until the send queue to the requesting peer has capacity for the reply, and then starts `read`.
 async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
     worker.wait_for_reply_capacity(read.completion).await;
-    worker.start_batch(vec![read].into_iter());
+    worker.submit_batch(vec![read].into_iter());
 }
 
 /// Performs at least one of `reads`. May block.
 fn read_batch(store: &Store, mut reads: vec::IntoIter<DiskRead>) -> BatchOutput {
     let (started, mut bytes) = (Instant::now(), 0);
-    let bytes_max = store.spill_space().buffer_bytes() / BATCH_BYTES_DIVISOR;
+    // The running batches together hold about as much as one command may buffer.
+    let bytes_max = store.spill_space().buffer_bytes() / DISK_THREADS_MAX;
     // Sorting makes the reads of one key adjacent, so that its record is read only once. In ring order, consecutive
     // reads also share index and filter blocks.
     reads.as_mut_slice().sort_by_cached_key(|read| (read.key.key().prefix(), read.key.key().hash64()));

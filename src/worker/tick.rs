@@ -43,6 +43,13 @@ impl Worker {
         }
     }
 
+    /// Waits until the clients' unflushed output is small enough for a task to add another reply.
+    pub async fn wait_for_flush(&self) {
+        while self.must_flush() {
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Passes the work that has accumulated to the peers and the disk threads, if there is enough of it. They can
     /// then do it while this worker reads the remaining input. Many read-modify-writes, or much output, end the
     /// iteration early.
