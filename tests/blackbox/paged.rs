@@ -481,14 +481,13 @@ fn many_concurrent_long_replies_use_bounded_memory() {
 
 #[test]
 fn many_concurrent_replies_that_are_too_short_to_be_streamed_use_bounded_memory() {
-    // Only the longer lists are paged.
-    for len in [100, 200] {
+    // The shorter lists are read whole from disk, and the longer one from cached pages.
+    for (key_count, len) in [(300, 100), (1, 200)] {
         let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
         let mut clients = Vec::from_iter((0..300).map(|_| cluster.client(0)));
-        for (key, client) in clients.iter_mut().enumerate() {
-            fill(client, &format!("RPUSH {key}"), 0..len, value);
-        }
-        for key_count in [clients.len(), clients.len(), 1] {
+        (0..key_count).for_each(|key| fill(&mut clients[0], &format!("RPUSH {key}"), 0..len, value));
+        assert_values(clients[0].run("LRANGE 0 0 -1"), 0..len);
+        for _ in 0..3 {
             for (index, client) in clients.iter_mut().enumerate() {
                 client.send_raw(&encode_line(&format!("LRANGE {} 0 -1", index % key_count))).unwrap();
             }
