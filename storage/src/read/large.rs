@@ -28,6 +28,8 @@ pub(crate) enum ElementAction {
     Skip,
     /// Omit the element and all that follow.
     Stop,
+    /// Skip this chunk and all later ones, and continue with the [`ElementId::REWRITTEN`] marker that follows them.
+    SkipChunks,
 }
 
 /// A reader for one key on disk.
@@ -97,6 +99,7 @@ impl<'a> LargeKeyReader<'a> {
                 ElementAction::Count => elements.add_to_summary(id, key.version, value.body.bytes()),
                 ElementAction::Skip => {}
                 ElementAction::Stop => return Ok(Advance::Register),
+                ElementAction::SkipChunks => return Ok(Advance::Element(ElementId::REWRITTEN)),
             }
             Ok(Advance::NextCell)
         })?;

@@ -71,12 +71,20 @@ impl Store {
         let (_salvage_guard, mut bytes, mut next) = (self.salvage_lock.read(), 0, None);
         let reader = self.open_large_key_reader(key)?;
         let assembler = reader.scan(IncludeStrings::All, first_id, |id, _, content| {
+            if next.is_some() {
+                return ElementAction::Stop;
+            }
             if !diff.covers(id) {
                 return ElementAction::Skip;
             }
             if bytes > bytes_max && id.kind != ElementKind::Sketch {
                 next = Some(id);
-                return ElementAction::Stop;
+                // The marker decides whether the register belongs on this page.
+                return if id.kind == ElementKind::Chunk {
+                    ElementAction::SkipChunks
+                } else {
+                    ElementAction::Stop
+                };
             }
             bytes += row_bytes(content);
             ElementAction::Keep
