@@ -86,12 +86,10 @@ impl Key {
 
     /// Whether the key holds a string that is longer than [`STRING_BYTES_MAX`]. A long string that was
     /// modified in place is stored in numbered chunks, so this function looks for a chunk beyond the limit.
-    /// The search stops before `ElementId::REWRITTEN`, which is not the ID of a chunk, but of a marker that
-    /// sorts after all chunks.
     fn holds_oversized_string(&self) -> bool {
-        let ids_over_limit = ElementId::chunk(STRING_BYTES_MAX / CHUNK_BYTES)..ElementId::REWRITTEN;
         self.0.elements().is_some_and(|elements| {
-            elements.iter(ElementKind::Chunk, 0).any(|chunk| ids_over_limit.contains(&chunk.id))
+            let mut ids = elements.iter(ElementKind::Chunk, 0).map(|chunk| chunk.id);
+            ids.any(|id| id != ElementId::REWRITTEN && id.chunk_index() >= STRING_BYTES_MAX / CHUNK_BYTES)
         })
     }
 }

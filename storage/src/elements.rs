@@ -41,7 +41,7 @@ use crate::version::{Hlc, UnixMillis, Version};
 pub use attributes::FieldAttributes;
 pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
-pub use chunks::{CHUNK_BYTES, ChunkedString};
+pub use chunks::{CHUNK_BYTES, ChunkGeneration, ChunkedString};
 pub(crate) use codec::{put_element_row, read_element_row};
 pub use delta::DeltaCursor;
 pub use element::{Element, ScoreIndex, encode_score};

@@ -1,5 +1,7 @@
 //! Strings that are stored in chunks, and exceed the `memory` setting or the spill buffer.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -30,7 +32,8 @@ fn a_bitmap_larger_than_the_memory_is_counted_searched_combined_and_renamed_in_b
     assert_eq!(client.run("BITOP NOT inverse bitmap"), Reply::Integer(BIT_COUNT / 8));
     assert_eq!(client.run("BITPOS inverse 1"), Reply::Integer(700_000_001));
     assert_eq!(client.run("RENAME bitmap renamed"), Reply::ok());
-    assert_eq!(client.run("BITCOUNT renamed"), Reply::Integer(BIT_COUNT - 1));
+    assert_eq!(client.run("SETBIT renamed 5 0"), Reply::Integer(1));
+    assert_eq!(client.run("BITCOUNT renamed"), Reply::Integer(BIT_COUNT - 2));
     assert_bounded_memory(&cluster);
 }
 
@@ -182,4 +185,30 @@ fn a_replica_that_has_lost_its_disk_returns_a_long_string() {
     let mut client = cluster.nodes[2].client_when_ready();
     eventually_equals("the node serves", &Reply::Integer(300_001), || client.run("STRLEN k"));
     assert!(client.run("GET k") == Reply::Bulk(vec![b'x'; 300_001]));
+}
+
+#[test]
+fn a_read_never_mixes_a_set_with_a_concurrent_append() {
+    const ROUNDS: usize = 1_000;
+    let cluster = Cluster::start_with(3, &["--quorum-mode", "strict"]);
+    let [mut writer, mut appender, mut reader] = [0, 1, 2].map(|node| cluster.client(node));
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                appender.run("APPEND k !");
+            }
+        });
+        scope.spawn(|| {
+            for byte in b"ab".iter().cycle().take(ROUNDS) {
+                writer.call(&[b"SET", b"k", &vec![*byte; 70_000]]);
+            }
+            is_done.store(true, Ordering::Relaxed);
+        });
+        while !is_done.load(Ordering::Relaxed) {
+            if let Reply::Bulk(value) = reader.run("GET k") {
+                assert!(!(value.contains(&b'a') && value.contains(&b'b')), "GET has mixed two values");
+            }
+        }
+    });
 }

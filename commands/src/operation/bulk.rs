@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::Range;
 
 use gyre_storage::{
-    BulkChange, CHUNK_BYTES, Element, ElementId, ElementKind, ElementScan, LIST_MIDDLE, Patch, UnixMillis,
-    Version,
+    BulkChange, CHUNK_BYTES, ChunkGeneration, Element, ElementId, ElementKind, ElementScan, LIST_MIDDLE,
+    Patch, UnixMillis, Version,
 };
 
 use super::{NewRow, RmwReply, row_from_patch};
@@ -57,9 +57,9 @@ impl BulkWrite {
         let chunks = (0..len).step_by(STRING_PART_BYTES).flat_map(move |start| {
             let part = compute(start..len.min(start + STRING_PART_BYTES));
             let chunks = part.chunks(CHUNK_BYTES).zip(start / CHUNK_BYTES..).filter(is_needed);
-            Vec::from_iter(
-                chunks.map(|(chunk, index)| Element::new(ElementId::chunk(index), Version::ZERO, b"", chunk)),
-            )
+            Vec::from_iter(chunks.map(|(chunk, index)| {
+                Element::new(ChunkGeneration::default().chunk(index), Version::ZERO, b"", chunk)
+            }))
         });
         BulkWrite::replace(chunks, expiry)
     }
@@ -71,11 +71,18 @@ impl BulkWrite {
         BulkWrite { change, leading_rows: vec![row_from_patch(patch)], elements: Box::new(elements) }
     }
 
-    /// The elements to write or remove, in ID order. New list elements count as pushed by `actor`.
-    pub fn into_elements(self, actor: u64) -> impl Iterator<Item = Element> {
+    /// The elements to write or remove, in ID order. New list elements count as pushed by `actor`. `version` is that of
+    /// the last leading row, and determines the generation of a string's chunks.
+    pub fn into_elements(self, actor: u64, version: Version) -> impl Iterator<Item = Element> {
         self.elements.zip(LIST_MIDDLE..).map(move |(mut element, position)| {
-            if (self.change, element.id.kind) == (BulkChange::Replace, ElementKind::List) {
-                element.id.raw = u128::from(position) << 64 | u128::from(actor);
+            match (self.change, element.id.kind) {
+                (BulkChange::Replace, ElementKind::List) => {
+                    element.id.raw = u128::from(position) << 64 | u128::from(actor);
+                }
+                (BulkChange::Replace, ElementKind::Chunk) => {
+                    element.id = ChunkGeneration::from(version).chunk(element.id.chunk_index());
+                }
+                _ => {}
             }
             element.without_counter()
         })

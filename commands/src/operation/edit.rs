@@ -123,12 +123,13 @@ impl<'a> StringEditor<'a> {
         // Of the touched chunks, write only those that have changed, and the string's last chunk, which
         // determines the string's length. Padding need not be written, because a missing chunk reads as
         // zeros.
+        let generation = plain_string.generation().unwrap_or_else(|| self.record.new_chunk_generation());
         let (mut patch, mut is_any_chunk_modified) = (Patch::default(), false);
         for (&index, chunk) in chunk_indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
             let (is_modified, is_last) =
                 (*old_bytes(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
             if is_last || is_modified {
-                patch.put(ElementId::chunk(index), b"", chunk);
+                patch.put(generation.chunk(index), b"", chunk);
             }
             is_any_chunk_modified |= is_modified;
         }
@@ -140,7 +141,7 @@ impl<'a> StringEditor<'a> {
         }
         if self.record.has_expired(self.now) {
             elements::clear_expired(&mut patch, self.record);
-        } else if self.key_exists && !plain_string.is_in_chunks() {
+        } else if plain_string.is_in_register() {
             // The string is still stored in the register, so copy the parts that this edit has not changed
             // into chunks, and mark the register's value as obsolete (`ElementId::REWRITTEN`). The copied
             // chunks get a version just above the register's, rather than the version of this edit. If
@@ -153,11 +154,11 @@ impl<'a> StringEditor<'a> {
             let old_bytes = plain_string.get(0..plain_string.len());
             let is_retained = |(index, chunk): &(usize, &[u8])| {
                 let is_last = index * CHUNK_BYTES + chunk.len() == old_bytes.len();
-                !changed_ids.contains(&ElementId::chunk(*index))
+                !changed_ids.contains(&generation.chunk(*index))
                     && (is_last || chunk.iter().any(|byte| *byte != 0))
             };
             let retained_chunks = old_bytes.chunks(CHUNK_BYTES).enumerate().filter(is_retained);
-            retained_chunks.for_each(|(index, chunk)| patch.put(ElementId::chunk(index), b"", chunk));
+            retained_chunks.for_each(|(index, chunk)| patch.put(generation.chunk(index), b"", chunk));
         }
         (Some(patch), result)
     }
@@ -408,20 +409,60 @@ mod tests {
                 (Some(UnixMillis(2_000)), false)
             );
         }
-        // One side of the partition appends to the chunked string while the other side replaces it with SET.
-        // The append is newer, so the chunk that it wrote replaces the corresponding part of the new value.
         let (appended, _) = record_after(&chunked, &rmws[1], 4);
-        let merged = chunked.merge(&string(&[2; LENGTH], 3)).merge(&appended);
-        let expected =
-            [vec![2; LENGTH / CHUNK_BYTES * CHUNK_BYTES], vec![1; LENGTH % CHUNK_BYTES], b"other".to_vec()];
-        assert!(visible_value(&merged) == expected.concat());
-        let (merged, _) = record_after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
-        assert!(visible_value(&merged) == [&expected.concat()[..], b"!"].concat());
         // One side appends to the chunked string while the other side deletes it. Only the chunk that the
         // append wrote survives, and the chunks before it read as zeros.
         let deleted = Record::from_register(Version { hlc: Hlc(3), node: 1 }, None, None);
         let remaining = visible_value(&chunked.merge(&deleted).merge(&appended));
         assert!(remaining.ends_with(b"other") && remaining[..CHUNK_BYTES].iter().all(|byte| *byte == 0));
+    }
+
+    /// The rows that `rmw` writes to `record`, with timestamp `hlc`.
+    fn rows_of(record: &Record, rmw: &Rmw<'_>, hlc: u64) -> Record {
+        let row = apply(rmw, record, NOW, 1).unwrap().row.unwrap();
+        Record::from_row(&row.to_row(KeyRef::new(0, b"k"), Version { hlc: Hlc(hlc), node: 1 }))
+    }
+
+    const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: u64::MAX };
+
+    /// A long string of ones in each way that it can be stored: in the register, copied into chunks, and created as chunks.
+    fn old_strings() -> [Record; 3] {
+        let create = Rmw::SetRange { offset: 0, value: &[1; LENGTH], bytes_max: u64::MAX };
+        let plain = string(&[1; LENGTH], 1);
+        [plain.clone(), record_after(&plain, &APPEND, 2).0, record_after(&Record::ABSENT, &create, 2).0]
+    }
+
+    #[test]
+    fn an_edit_that_is_concurrent_with_a_set_does_not_change_the_new_value() {
+        for old in old_strings() {
+            for length in [0, 3, LENGTH, 2 * LENGTH] {
+                let value = vec![2; length];
+                let merged = old.merge(&string(&value, 3)).merge(&rows_of(&old, &APPEND, 4));
+                assert!(visible_value(&merged) == value, "{length}");
+                let (edited, _) = record_after(&merged, &APPEND, 5);
+                let late_edit = rows_of(&old, &Rmw::SetBit { offset: 0, bit: true }, 6);
+                assert!(visible_value(&edited.merge(&late_edit)) == [&value[..], b"!"].concat(), "{length}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_replica_that_has_missed_a_set_does_not_mix_the_two_values() {
+        let (new, _) = record_after(&string(&[2; LENGTH], 3), &APPEND, 4);
+        for old in old_strings() {
+            let stale = old.merge(&rows_of(&new, &APPEND, 5));
+            let value = visible_value(&stale);
+            assert!(!(value.contains(&1) && value.contains(&2)));
+            // An edit at ONE on that replica does not damage the new value either.
+            let (stale, _) = record_after(&stale, &Rmw::SetBit { offset: 0, bit: true }, 6);
+            assert!(!visible_value(&stale.merge(&new)).contains(&1));
+        }
+    }
+
+    #[test]
+    fn a_string_that_was_created_as_chunks_is_not_copied_by_its_next_edit() {
+        let [.., created] = old_strings();
+        assert!(record_after(&created, &APPEND, 3).1 < 2 * CHUNK_BYTES);
     }
 
     #[test]

@@ -64,7 +64,7 @@ pub fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError> {
                 // A long string is stored as one element per chunk. Anti-entropy may later store all chunks
                 // of the string in one atomic write. The limit must therefore hold for all chunks from the
                 // start of the string up to this one, and not only for the chunks in this write.
-                let chunk_count = usize::try_from(element_id.raw).unwrap_or(usize::MAX).saturating_add(1);
+                let chunk_count = element_id.chunk_index() + 1;
                 check_repeated_name_bytes(repeated_name_bytes(name, chunk_count))?;
             }
             ElementKind::Chunk | ElementKind::Sketch => check_string(name)?,

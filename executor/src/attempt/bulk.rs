@@ -36,7 +36,13 @@ impl<S: Default> Attempt<S> {
         let (owned_key, writer_id) =
             (KeyBuf::of(key), host.inspect(|core| core.writer_id(key, self.read_level.consistency.scope())));
         let rows = self.offload(host, move |space| {
-            BulkRows::write(space, owned_key.key(), version, write.change, write.into_elements(writer_id))
+            BulkRows::write(
+                space,
+                owned_key.key(),
+                version,
+                write.change,
+                write.into_elements(writer_id, version),
+            )
         });
         let rows = rows.await.ok_or(INTERRUPTED)?;
         self.write_set.borrow_mut().add_bulk_rows(key, rows);

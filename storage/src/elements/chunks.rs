@@ -8,8 +8,9 @@
 //! sides of a network partition perform the first update of the same string: the unchanged copies from one
 //! side then cannot overwrite the chunks that the other side has changed.
 //!
-//! If a `SET` replaces the string concurrently with an update, the chunks that are newer than the `SET` are
-//! applied on top of the new string.
+//! A chunk's ID includes a [generation](ChunkGeneration), which identifies the value that was modified. A reader sees
+//! the chunks of only one generation. An update that is concurrent with a `SET` therefore has no effect on the new
+//! value, and a replica that has missed the `SET` ignores the updates that follow it.
 //!
 //! Repair sends a long string in several parts. A replica must not store the marker before it has all chunks, because
 //! it would lose the rest of the register's value. It must not store the sender's register without the marker either,
@@ -18,17 +19,47 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::{ElementId, ElementKind, Elements};
+use super::{Element, ElementId, ElementKind, Elements};
 use crate::hyperloglog::HyperLogLog;
-use crate::version::Version;
+use crate::version::{Hlc, Version};
 
 /// The chunk size. Changing one byte rewrites a whole chunk, and appending one byte rewrites the last chunk,
 /// which is half full on average. With much smaller chunks, the storage engine's overhead per entry would
 /// dominate the cost.
 pub const CHUNK_BYTES: usize = 4 << 10;
-/// Maximum number of chunks in a string. This many chunks hold 4 GiB, which is more than a message between
-/// nodes can carry.
-const CHUNKS_MAX: u128 = 1 << 20;
+/// The number of low bits of a chunk's ID that hold its index. They limit a string to 4 GiB, which is more than a
+/// message between nodes can carry.
+const INDEX_BITS: u32 = 20;
+const INDEX_MASK: u128 = (1 << INDEX_BITS) - 1;
+
+/// Identifies the value that a chunk belongs to. It consists of the upper 108 bits of the version of the row that the
+/// value started from: the register, or a tombstone. Generations are therefore ordered like versions, and two nodes
+/// that modify the same value use the same generation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChunkGeneration(u128);
+
+impl From<Version> for ChunkGeneration {
+    fn from(version: Version) -> ChunkGeneration {
+        ChunkGeneration((u128::from(version.hlc.0) << u64::BITS | u128::from(version.node)) & !INDEX_MASK)
+    }
+}
+
+impl ChunkGeneration {
+    /// The ID of the chunk that begins at byte `index` × [`CHUNK_BYTES`] of the string.
+    ///
+    /// # Panics
+    /// If the chunk is beyond 4 GiB.
+    pub fn chunk(self, index: usize) -> ElementId {
+        assert!(index as u128 <= INDEX_MASK, "the length of a string is limited");
+        self.lower_bound(index)
+    }
+
+    /// An ID that sorts after the chunks before `index`, and not after any other chunk of this or a later generation.
+    fn lower_bound(self, index: usize) -> ElementId {
+        let raw = self.0.saturating_add((index as u128).min(INDEX_MASK + 1));
+        ElementId { kind: ElementKind::Chunk, raw }
+    }
+}
 
 impl ElementId {
     /// The ID of a marker element, which says that the key was *rewritten*: its elements have replaced the
@@ -42,15 +73,13 @@ impl ElementId {
         matches!(self.kind, ElementKind::Chunk | ElementKind::Sketch)
     }
 
-    /// Whether this is a chunk beyond the maximum string length. Such a chunk is rejected as malformed,
-    /// because reading the string would allocate memory for all the bytes before the chunk.
-    pub(super) fn exceeds_string_limit(self) -> bool {
-        self.kind == ElementKind::Chunk && self.raw >= CHUNKS_MAX && self != ElementId::REWRITTEN
+    /// The index of the chunk with this ID in its string.
+    pub fn chunk_index(self) -> usize {
+        (self.raw & INDEX_MASK) as usize
     }
 
-    /// The ID of the chunk that begins at byte `index` × [`CHUNK_BYTES`] of its string.
-    pub fn chunk(index: usize) -> ElementId {
-        ElementId { kind: ElementKind::Chunk, raw: index as u128 }
+    fn chunk_generation(self) -> ChunkGeneration {
+        ChunkGeneration(self.raw & !INDEX_MASK)
     }
 }
 
@@ -91,40 +120,56 @@ impl Elements {
         rest
     }
 
-    /// Assembles the key's string from the register's `value` and the chunks or HyperLogLog sketches. Returns
+    /// Assembles the key's string from the version and value of the `register`, and the chunks or HyperLogLog sketches. Returns
     /// `None` if neither the register nor the elements hold a string.
-    pub(crate) fn string(&self, value: Option<&[u8]>) -> Option<Vec<u8>> {
-        let value = value.filter(|_| !self.is_rewritten());
+    pub(crate) fn string(&self, register: Option<(Version, &[u8])>) -> Option<Vec<u8>> {
         if self.has_chunks() {
-            return Some(ChunkedString::new(value.unwrap_or_default(), self).get(0..usize::MAX).into_owned());
+            return Some(ChunkedString::new(register, self).get(0..usize::MAX).into_owned());
         }
+        let value = register.map(|(_, value)| value).filter(|_| !self.is_rewritten());
         HyperLogLog::merged_string(value, self)
+    }
+
+    /// The last chunk of the greatest generation that does not exceed that of `version`.
+    fn last_chunk_up_to(&self, version: Version) -> Option<&Element> {
+        let chunk_count = self.rank_of(ChunkGeneration::from(version).lower_bound(usize::MAX));
+        self.nth(ElementKind::Chunk, chunk_count.checked_sub(1)?)
     }
 }
 
 /// A string that may be stored partly in chunks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ChunkedString<'a> {
-    value: &'a [u8],
-    chunks: Option<&'a Elements>,
+    /// The register's value, unless the chunks have replaced it.
+    value: Option<&'a [u8]>,
+    chunks: Option<(&'a Elements, ChunkGeneration)>,
     length: usize,
 }
 
 impl<'a> From<&'a [u8]> for ChunkedString<'a> {
     fn from(value: &'a [u8]) -> ChunkedString<'a> {
-        ChunkedString { value, chunks: None, length: value.len() }
+        ChunkedString { value: Some(value), chunks: None, length: value.len() }
     }
 }
 
 impl<'a> ChunkedString<'a> {
-    /// The register's `value`, overlaid with the chunks in `elements`.
-    pub(crate) fn new(value: &'a [u8], elements: &'a Elements) -> ChunkedString<'a> {
-        let value = if elements.is_rewritten() { &[] } else { value };
-        let chunk_count = elements.rank_of(ElementId::REWRITTEN);
-        let last_chunk = chunk_count.checked_sub(1).and_then(|rank| elements.nth(ElementKind::Chunk, rank));
-        let Some(last_chunk) = last_chunk else { return ChunkedString::from(value) };
-        let end = chunk_offset(last_chunk.id) + last_chunk.value().len();
-        ChunkedString { value, chunks: Some(elements), length: end.max(value.len()) }
+    /// The string in `register` and `elements`. If the register's value is valid, it is overlaid with the chunks of its
+    /// own generation. Otherwise the string consists of the greatest generation that is not newer than the marker.
+    pub(crate) fn new(register: Option<(Version, &'a [u8])>, elements: &'a Elements) -> ChunkedString<'a> {
+        let register = register.filter(|_| !elements.is_rewritten());
+        let value = register.map(|(_, value)| value);
+        let last_chunk = match register {
+            Some((version, _)) => elements
+                .last_chunk_up_to(version)
+                .filter(|chunk| chunk.id.chunk_generation() == version.into()),
+            None => {
+                let unlimited = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
+                elements.last_chunk_up_to(elements.rewrite_version().unwrap_or(unlimited))
+            }
+        };
+        let end = last_chunk.map_or(0, |chunk| chunk.id.chunk_index() * CHUNK_BYTES + chunk.value().len());
+        let chunks = last_chunk.map(|chunk| (elements, chunk.id.chunk_generation()));
+        ChunkedString { value, chunks, length: end.max(value.map_or(0, <[u8]>::len)) }
     }
 
     /// Length in bytes.
@@ -136,41 +181,44 @@ impl<'a> ChunkedString<'a> {
         self.length == 0
     }
 
-    /// Whether the whole string is stored in chunks.
-    pub fn is_in_chunks(&self) -> bool {
-        self.chunks.is_some_and(Elements::is_rewritten)
+    /// Whether the string depends on the register's value, because no edit has copied that value into chunks.
+    pub fn is_in_register(&self) -> bool {
+        self.value.is_some()
+    }
+
+    /// The generation of the string's chunks, if it has any.
+    pub fn generation(&self) -> Option<ChunkGeneration> {
+        self.chunks.map(|(_, generation)| generation)
     }
 
     /// Whether no byte of `range` is stored, so that all of them are zero. Takes logarithmic time.
     pub fn is_hole(&self, range: &Range<usize>) -> bool {
-        let has_no_chunk = |elements: &Elements| {
-            let rank = |index| elements.rank_of(ElementId::chunk(index));
-            rank(range.start / CHUNK_BYTES) == rank(range.end.div_ceil(CHUNK_BYTES))
-        };
-        range.start >= self.value.len() && self.chunks.is_none_or(has_no_chunk)
+        range.start >= self.value.map_or(0, <[u8]>::len) && self.chunk_ranks(range).is_empty()
     }
 
     /// The bytes of `range`, clamped to the string's length. Takes time proportional to the length of the
     /// result.
     pub fn get(&self, range: Range<usize>) -> Cow<'a, [u8]> {
-        let (start, end) = (range.start.min(self.length), range.end.min(self.length));
-        let Some(elements) = self.chunks else {
-            return Cow::Borrowed(self.value.get(start..end).unwrap_or_default());
+        let range = range.start.min(self.length)..range.end.min(self.length);
+        let value = self.value.unwrap_or_default();
+        let Some((elements, _)) = self.chunks else {
+            return Cow::Borrowed(value.get(range).unwrap_or_default());
         };
-        let mut bytes = vec![0; end.saturating_sub(start)];
-        copy_overlap(&mut bytes, start, 0, self.value);
-        let first_rank = elements.rank_of(ElementId::chunk(start / CHUNK_BYTES));
-        let chunks = elements
-            .scan(ElementKind::Chunk, first_rank..usize::MAX)
-            .take_while(|chunk| chunk.id < ElementId::chunk(end.div_ceil(CHUNK_BYTES)));
-        chunks.for_each(|chunk| copy_overlap(&mut bytes, start, chunk_offset(chunk.id), chunk.value()));
+        let mut bytes = vec![0; range.len()];
+        copy_overlap(&mut bytes, range.start, 0, value);
+        for chunk in elements.scan(ElementKind::Chunk, self.chunk_ranks(&range)) {
+            copy_overlap(&mut bytes, range.start, chunk.id.chunk_index() * CHUNK_BYTES, chunk.value());
+        }
         Cow::Owned(bytes)
     }
-}
 
-/// The byte offset of the chunk at `id` in its string.
-fn chunk_offset(id: ElementId) -> usize {
-    usize::try_from(id.raw).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
+    /// The ranks of the stored chunks that overlap the bytes in `range`.
+    fn chunk_ranks(&self, range: &Range<usize>) -> Range<usize> {
+        let Some((elements, generation)) = self.chunks else { return 0..0 };
+        let rank = |index| elements.rank_of(generation.lower_bound(index));
+        let first = rank(range.start / CHUNK_BYTES);
+        first..rank(range.end.div_ceil(CHUNK_BYTES)).max(first)
+    }
 }
 
 /// `source` and `target` are two ranges of the same string, which begin at the offsets `source_start` and

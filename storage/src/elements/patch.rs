@@ -202,5 +202,5 @@ pub(super) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>
     let is_valid = length == 0
         || id.kind == ElementKind::Metadata && is_valid_metadata()
         || split_content(content).is_some();
-    (is_valid && !id.exceeds_string_limit()).then_some(((length > 0).then_some(content), tail))
+    is_valid.then_some(((length > 0).then_some(content), tail))
 }

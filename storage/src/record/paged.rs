@@ -136,7 +136,7 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::elements::{CHUNK_BYTES, ElementId};
+    use crate::elements::{CHUNK_BYTES, ChunkGeneration, ElementId};
     use crate::version::{UnixMillis, Version};
 
     const CHUNK_COUNT: usize = 600;
@@ -147,7 +147,11 @@ mod tests {
         let (mut chunks, copy) = (Elements::default(), Version { node: 2, ..set });
         let content = [&[0][..], &[7; CHUNK_BYTES]].concat();
         for index in 0..CHUNK_COUNT {
-            chunks.put(ElementId::chunk(index), if index == 5 { edit } else { copy }, Some(&content));
+            chunks.put(
+                ChunkGeneration::from(set).chunk(index),
+                if index == 5 { edit } else { copy },
+                Some(&content),
+            );
         }
         chunks.put(ElementId::REWRITTEN, copy, Some(&[0]));
         let plain = Record::from_register(set, None, Some(&vec![7; CHUNK_COUNT * CHUNK_BYTES]));
@@ -172,10 +176,11 @@ mod tests {
     #[test]
     fn the_recent_chunks_of_a_rewritten_string_are_sent_without_its_emptied_register() {
         let (_, rewritten) = plain_and_rewritten_string();
+        let rewritten_generation = rewritten.new_chunk_generation();
         let delta = rewritten.clone().into_delta(&DeltaCursor::since(Hlc(15)).encode()).unwrap();
         for recent in [delta, rewritten.retain_elements_since(Hlc(15))] {
             assert_eq!(recent.register(), None);
-            assert_eq!(Vec::from_iter(recent.elements().unwrap().ids()), [ElementId::chunk(5)]);
+            assert_eq!(Vec::from_iter(recent.elements().unwrap().ids()), [rewritten_generation.chunk(5)]);
         }
     }
 }

@@ -379,16 +379,13 @@ fn a_key_with_hyperloglog_additions_but_no_stored_string_is_live() {
 
 /// A *chunk* is an element that holds a piece of a long string. Its ID determines its offset in the string.
 #[test]
-fn a_chunk_beyond_the_maximum_string_length_is_rejected() {
-    let is_accepted = |id| {
-        let mut patch = Patch::default();
-        patch.put(id, b"", b"x");
-        Patch::decode(&patch.into_bytes(), version(1)).is_some()
-    };
-    assert!(
-        is_accepted(ElementId::chunk((2 << 30) / crate::CHUNK_BYTES)) && is_accepted(ElementId::REWRITTEN)
-    );
-    assert!(!is_accepted(ElementId::chunk(1 << 20)) && !is_accepted(ElementId::chunk(usize::MAX)));
+fn no_chunk_id_makes_a_string_much_longer_than_4_gib() {
+    for raw in [1 << 20, u128::from(u64::MAX), u128::MAX - 1] {
+        let mut elements = Elements::default();
+        elements.put(ElementId { kind: crate::ElementKind::Chunk, raw }, version(1), Some(b"\0x"));
+        let record = Record::ABSENT.with_elements(elements);
+        assert!((1..=4 << 30).contains(&record.text(UnixMillis(0)).unwrap().len()));
+    }
 }
 
 /// A *purge marker* is the placeholder record of a deleted key whose rows tombstone GC may remove. The

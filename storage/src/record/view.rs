@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::{Collection, CounterCell, Record};
-use crate::elements::{ChunkedString, ElementKind, Elements};
+use crate::elements::{ChunkGeneration, ChunkedString, ElementKind, Elements};
 use crate::row::StringEncoding;
 use crate::version::{UnixMillis, Version};
 
@@ -76,11 +76,21 @@ impl Record {
         {
             return None;
         }
-        let value = self.register().and_then(|register| register.value).unwrap_or_default();
-        Some(
-            self.elements()
-                .map_or_else(|| ChunkedString::from(value), |elements| ChunkedString::new(value, elements)),
-        )
+        let register = self.register_value();
+        match self.elements() {
+            Some(elements) => Some(ChunkedString::new(register, elements)),
+            None => register.map(|(_, value)| ChunkedString::from(value)),
+        }
+    }
+
+    /// The generation for the chunks of a string that has none yet.
+    pub fn new_chunk_generation(&self) -> ChunkGeneration {
+        self.elements().and_then(Elements::rewrite_version).unwrap_or(Version::ZERO).max(self.base()).into()
+    }
+
+    /// The register's version and value, if it has a value.
+    fn register_value(&self) -> Option<(Version, &[u8])> {
+        self.register().and_then(|register| Some((register.version, register.value?)))
     }
 
     /// The key's string at `now`, for a caller that parses it as a number or a HyperLogLog. Of a string that is stored
@@ -102,7 +112,8 @@ impl Record {
     /// exceeds [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored.
     pub fn assembled_bytes(&self) -> usize {
         let chunked_elements = self.elements().filter(|elements| elements.len(ElementKind::Chunk) > 0);
-        self.bytes().max(chunked_elements.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
+        let string = chunked_elements.map(|elements| ChunkedString::new(self.register_value(), elements));
+        self.bytes().max(string.map_or(0, |string| string.len()))
     }
 
     /// Returns an equal record on which [`Record::view`] can be called without enlarging the row cache.
@@ -178,7 +189,7 @@ impl Record {
             return value;
         };
         if elements.has_string() {
-            return string.get_or_init(|| elements.string(value)).as_deref();
+            return string.get_or_init(|| elements.string(self.register_value())).as_deref();
         }
         value.filter(|_| !elements.is_rewritten())
     }

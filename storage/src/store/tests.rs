@@ -320,7 +320,7 @@ fn many_rows_of_a_key_with_a_long_name_are_split_into_batches_of_bounded_size() 
 #[test]
 fn a_sparse_string_is_assembled_for_each_read_and_the_result_is_not_cached() {
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
-    let cell = Cell::Element { id: crate::ElementId::chunk(1_000) };
+    let cell = Cell::Element { id: crate::ChunkGeneration::default().chunk(1_000) };
     let chunk = Row { cell, ..row(b"k", 1, Body::Value(b"\0x")) };
     commit(&store, &[chunk]).unwrap();
     let records = [(); 3].map(|()| store.read(chunk.key).unwrap());

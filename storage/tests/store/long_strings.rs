@@ -124,7 +124,11 @@ fn a_string_rewritten_as_chunks_is_read_without_its_original_parts(disk: &Disk) 
     let (store, key) = (disk.open(), KeyRef::new(0, b"k"));
     commit(&store, &[expiring(b"k", 1, &long_string(1, 3 * PART_BYTES), 900)]);
     assert!(store.try_read(key).unwrap().is_none(), "assembling a long string needs a blocking read");
-    put_elements(&store, 2, &[(ElementId::REWRITTEN, b""), (ElementId::chunk(0), b"changed")]);
+    put_elements(
+        &store,
+        2,
+        &[(ElementId::REWRITTEN, b""), (gyre_storage::ChunkGeneration::default().chunk(0), b"changed")],
+    );
     let record = store.try_read(key).unwrap().unwrap();
     assert_eq!(record.view(UnixMillis(899)), Some(ValueView::Bytes(b"changed")));
     assert!(record.bytes() < 1_000);
@@ -144,7 +148,7 @@ fn a_string_rewritten_as_chunks_is_read_without_its_original_parts(disk: &Disk) 
 fn only_the_last_page_of_a_rewritten_string_has_its_register_and_its_marker() {
     let (store, key) = (Disk::memory().open(), KeyRef::new(0, b"k"));
     commit(&store, &[set(b"k", 1, b"abc")]);
-    let chunks = [0, 1, 2].map(|index| (ElementId::chunk(index), &b"x"[..]));
+    let chunks = [0, 1, 2].map(|index| (gyre_storage::ChunkGeneration::default().chunk(index), &b"x"[..]));
     put_elements(&store, 2, &[&chunks[..], &[(ElementId::REWRITTEN, b"")]].concat());
     let all_buckets = BucketDiff::all();
     let (mut next, mut pages) = (Some(ElementId::FIRST), Vec::new());

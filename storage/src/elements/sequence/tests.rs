@@ -86,8 +86,10 @@ fn a_search_needs_logarithmically_many_probes_even_if_its_guess_is_wrong() {
 
 #[test]
 fn a_leaf_holds_few_long_items() {
-    use crate::elements::{Element, ElementId};
-    let element = |index| Element::new(ElementId::chunk(index), crate::Version::ZERO, b"", &[0; 4 << 10]);
+    use crate::elements::Element;
+    let element = |index| {
+        Element::new(crate::ChunkGeneration::default().chunk(index), crate::Version::ZERO, b"", &[0; 4 << 10])
+    };
     let mut inserted = Sequence::default();
     (0..50).for_each(|index| drop(inserted.put(element(index * 7 % 50))));
     for sequence in [inserted, (0..50).map(element).collect()] {

@@ -463,7 +463,7 @@ mod tests {
         let (mut journal, key) = (Journal::new(&plan), plan.keys[0].key_ref());
         let mut patch = Patch::default();
         patch.put(ElementId::REWRITTEN, b"", b"");
-        patch.put(ElementId::chunk(0), b"", b"ab");
+        patch.put(gyre_storage::ChunkGeneration::default().chunk(0), b"", b"ab");
         let patch = patch.into_bytes();
         let row = |cell, time_ms, value| {
             let version = Version { hlc: Hlc::from_millis(time_ms), node: node_id(0).0 };
