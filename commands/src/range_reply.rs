@@ -142,9 +142,9 @@ impl QueryReply {
         }
     }
 
-    /// Builds `reply`, unless it is long and was computed from a paged collection.
-    pub(crate) fn of(reply: RangeReply, is_paged: bool) -> QueryReply {
-        if is_paged && reply.is_long() {
+    /// Builds `reply`, unless it is long and its source [is streamed](crate::value::is_streamed).
+    pub(crate) fn of(reply: RangeReply, is_streamed: bool) -> QueryReply {
+        if is_streamed && reply.is_long() {
             QueryReply::Long(Box::new(reply))
         } else {
             QueryReply::Whole(reply.into_reply())

@@ -12,7 +12,7 @@ use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::{DynKeyspace, finish_reply};
 use crate::operation::Rmw;
-use crate::range_reply::{QueryReply, StringRange};
+use crate::range_reply::{PIECE_BYTES, QueryReply, StringRange};
 
 /// The string in `record` at `now`. The value of a counter is formatted as decimal text. Returns `None` if
 /// the key does not exist, and a `WRONGTYPE` error if it holds a collection.
@@ -68,16 +68,22 @@ pub fn value_reply(record: &Record, now: UnixMillis) -> CommandResult {
     Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::Bulk(value.into_owned())))
 }
 
-/// Like [`value_reply`], but a long string of a paged record is [sent in pieces](finish_reply).
+/// Whether a long reply from `record` is [sent in pieces](finish_reply): the record is paged, or its chunks form a long
+/// string. A sparse string can be far longer than its record. Reads no page.
+pub fn is_streamed(record: &Record) -> bool {
+    record.is_paged() || record.has_chunks() && record.assembled_bytes() > PIECE_BYTES
+}
+
+/// Like [`value_reply`], but a long string may be [streamed](is_streamed).
 pub async fn string_reply(cx: &dyn Environment, record: Record, now: UnixMillis) -> CommandResult {
-    if !record.is_paged() || !record.is_live(now) {
+    if !is_streamed(&record) || !record.is_live(now) {
         return value_reply(&record, now);
     }
     Box::pin(substring_reply(cx, record, now, |len| 0..len)).await
 }
 
 /// A bulk reply with a range of the string in `record`, which is empty if the key does not exist. `select` computes
-/// that range from the string's length. A long range of a paged record is [sent in pieces](finish_reply).
+/// that range from the string's length. A long range may be [streamed](is_streamed).
 pub(crate) async fn substring_reply(
     cx: &dyn Environment,
     record: Record,
@@ -87,7 +93,7 @@ pub(crate) async fn substring_reply(
     let reply = read_pages(cx, &[], move |_| match record.text(now) {
         Some(text) => {
             let string = StringRange { record: record.clone(), now, range: select(text.len()) };
-            Ok(QueryReply::of(string.into(), record.is_paged()))
+            Ok(QueryReply::of(string.into(), is_streamed(&record)))
         }
         None => with_string(&record, now, |text| {
             let text = text.unwrap_or_default();

@@ -211,8 +211,9 @@ fn commands_that_would_expand_sparse_strings_beyond_the_budget_are_rejected() {
     for key in keys.split_whitespace() {
         assert_eq!(client.run(&format!("SETRANGE {key} {} x", 500 * MIB)), integer_reply(500 * MIB + 1));
     }
+    // A script receives each reply as a whole.
     for line in ["DUMP 0".into(), format!("MGET{keys}")] {
-        assert_fails(&client.run(&line), "OOM");
+        assert_fails(&client.run(&format!("EVAL return(redis.call(unpack(ARGV))) 0 {line}")), "OOM");
     }
     for line in ["VC.GET 0", "LCS 0 1"] {
         assert_fails(&client.run(line), "OOM");
@@ -255,7 +256,8 @@ fn a_transaction_or_script_that_exceeds_the_budget_fails_as_a_whole() {
     assert_eq!(client.run(&format!("SETRANGE big {} x", 16 * MIB)), integer_reply(16 * MIB + 1));
     assert_eq!(client.call(&[b"SET", b"plain", &vec![b'x'; 16 * MIB]]), Reply::ok());
     // Copies of a chunked string are bulk writes, which are limited by the number of temporary files instead.
-    for (command, error) in [("GET big", "OOM"), ("COPY plain copy{}", "OOM"), ("COPY big copy{}", "MISCONF")]
+    for (command, error) in
+        [("GET plain", "OOM"), ("COPY plain copy{}", "OOM"), ("COPY big copy{}", "MISCONF")]
     {
         let commands = (0..1_000).map(|index| command.replace("{}", &index.to_string()));
         assert_fails(&transaction(&mut client, ["SET marker 1".into()].into_iter().chain(commands)), error);
@@ -299,19 +301,20 @@ fn unread_replies_and_uploads_share_one_budget() {
     let http_port = ports::find_free();
     let cluster = Cluster::start_with(1, &["--http-port", &http_port.to_string()]);
     let mut client = cluster.client(0);
-    client.pipeline(&[format!("SETRANGE large {} x", 500 * MIB), format!("SETRANGE medium {} x", 130 * MIB)]);
+    // A string that is stored in chunks would be streamed.
+    assert_eq!(client.call(&[b"SET", b"large", &vec![b'x'; 30 * MIB]]), Reply::ok());
     let mut slow_readers = Vec::new();
-    for key in ["large", "medium"] {
+    for _ in 0..21 {
         let mut slow_reader = TcpStream::connect(cluster.nodes[0].address()).unwrap();
-        slow_reader.write_all(format!("GET {key}\r\n").repeat(1_000).as_bytes()).unwrap();
+        slow_reader.write_all("GET large\r\n".repeat(1_000).as_bytes()).unwrap();
         let mut first_byte = [0];
         slow_reader.read_exact(&mut first_byte).unwrap();
         assert_eq!(&first_byte, b"$");
         slow_readers.push(slow_reader);
     }
-    // Neither slow reader has read its first reply to the end. These two replies occupy 630 MiB of the 640
+    // No slow reader has read its first reply to the end. These replies occupy 630 MiB of the 640
     // MiB budget, so the requests with large values below must be rejected.
-    assert_fails(&client.run("GET medium"), "OOM");
+    assert_fails(&client.run("GET large"), "OOM");
     assert_eq!(client.run("SET small v"), Reply::ok());
 
     let value = vec![b'v'; 24 * MIB];

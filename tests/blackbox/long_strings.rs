@@ -144,6 +144,22 @@ fn a_string_larger_than_the_memory_is_returned_by_every_node_in_bounded_memory()
 }
 
 #[test]
+fn a_sparse_string_is_returned_by_every_node_in_bounded_memory() {
+    const BYTES: usize = 120_000_000;
+    let cluster = Cluster::start_with(4, &MEMORY_FLAGS);
+    let is_value = |reply: &Reply| matches!(reply, Reply::Bulk(bytes) if bytes.len() == BYTES && bytes.ends_with(b"\0x"));
+    for mut client in cluster.clients() {
+        client.run(&format!("SETRANGE k {} x", BYTES - 1)).integer();
+        assert!(is_value(&client.run("MGET k").array()[0]));
+        assert!(matches!(client.run("DUMP k"), Reply::Bulk(payload) if payload.len() == BYTES + 16));
+        for line in ["GET k", "GETRANGE k 0 -1", "GETEX k EX 1000", "GETDEL k"] {
+            assert!(is_value(&client.run(line)), "{line}");
+        }
+    }
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
 fn the_streamed_payload_of_a_long_string_can_be_restored() {
     let cluster = Cluster::start_with(1, &["--row-cache-size", "1mb"]);
     let mut client = cluster.client(0);

@@ -19,7 +19,7 @@ use crate::range_reply::StringRange;
 use crate::replace::replace;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
-use crate::value::{collection_of, exists};
+use crate::value::{collection_of, exists, is_streamed};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -79,7 +79,7 @@ pub async fn dump_record(
     may_defer: bool,
 ) -> CommandResult {
     let now = cx.now();
-    if let Some(len) = record.text(now).filter(|_| may_defer && record.is_paged()).map(|text| text.len()) {
+    if let Some(len) = record.text(now).filter(|_| may_defer && is_streamed(&record)).map(|text| text.len()) {
         return Ok(cx.defer_reply(long_string_dump_reply(StringRange { record, now, range: 0..len })));
     }
     let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;

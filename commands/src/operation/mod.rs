@@ -515,7 +515,7 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
         return elements::apply(rmw, record, now);
     }
     let is_streamed = || record.text(now).is_some_and(|text| text.len() > OLD_VALUE_BYTES_MAX);
-    if rmw.returns_old_value() && record.is_paged() && is_streamed() {
+    if rmw.returns_old_value() && record.has_chunks() && is_streamed() {
         return Ok(RmwEffect::reply_only(RmwReply::Replies(vec![Err(CommandError::NeedsOffload)])));
     }
     let editor = || StringEditor::new(record, now);

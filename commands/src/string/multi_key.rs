@@ -17,7 +17,7 @@ use crate::range_reply::PIECE_BYTES;
 use crate::records::Records;
 use crate::spec::key_spec::{counted_pairs, keys};
 use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
-use crate::value::{exists, string_len, string_reply};
+use crate::value::{exists, is_streamed, string_len, string_reply};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -54,7 +54,7 @@ async fn mget(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let (records, now) = (Records::read(cx, args.from(1), &footprint).await?, cx.now());
     // Charge the values to the node's memory budget before they are copied into the reply.
     let is_deferred =
-        |record: &Record| record.is_paged() && record.text(now).is_some() && cx.can_defer_reply();
+        |record: &Record| is_streamed(record) && record.text(now).is_some() && cx.can_defer_reply();
     let len =
         |record| string_len(record, now).min(if is_deferred(record) { PIECE_BYTES } else { usize::MAX });
     records.iter().try_for_each(|record| footprint.add_value(cx, len(record)))?;

@@ -12,7 +12,7 @@ use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::Flags;
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
-use gyre_commands::value::string_reply;
+use gyre_commands::value::{is_streamed, string_reply};
 use gyre_commands::{CommandError, CommandResult, CommandSpec, QueryReply, Traits, execute, table};
 use gyre_executor::RmwChain;
 use gyre_protocol::{Args, Reply, Resp, Writer};
@@ -54,7 +54,9 @@ impl Session {
         };
         match (outcome, self.pipeline.take_retained(sequence)) {
             (Outcome::Record(record), _)
-                if matches!(pending.shape, ReplyShape::Value) && record.is_paged() && record.has_chunks() =>
+                if matches!(pending.shape, ReplyShape::Value)
+                    && record.has_chunks()
+                    && is_streamed(&record) =>
             {
                 self.send_string_in_task(sequence, &pending, record, tick);
             }
