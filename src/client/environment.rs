@@ -157,7 +157,7 @@ impl Keyspace for CommandContext {
         match CommandContext::read_summary(self, KeyRef::new(db, key), ReadMode::Record).await? {
             record if record.is_summary() && record.has_chunks() => Err(CommandError::NeedsOffload),
             record => {
-                self.worker().wait_for_flush().await;
+                self.worker().wait_for_socket_flush().await;
                 Ok(record)
             }
         }
@@ -198,7 +198,7 @@ impl Keyspace for CommandContext {
         ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
         let record = CommandContext::read_elements(self, self.db(), key, ReadMode::Record, ids).await?;
-        self.worker().wait_for_flush().await;
+        self.worker().wait_for_socket_flush().await;
         Ok(record)
     }
 

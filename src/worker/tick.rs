@@ -44,7 +44,7 @@ impl Worker {
     }
 
     /// Waits until the clients' unflushed output is small enough for a task to add another reply.
-    pub async fn wait_for_flush(&self) {
+    pub async fn wait_for_socket_flush(&self) {
         while self.must_flush() {
             tokio::task::yield_now().await;
         }
