@@ -1,5 +1,7 @@
 //! Strings that are stored in chunks, and exceed the `memory` setting or the spill buffer.
 
+use std::io::{BufReader, Read, Write};
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rand::rngs::StdRng;
@@ -156,6 +158,26 @@ fn a_sparse_string_is_returned_by_every_node_in_bounded_memory() {
             assert!(is_value(&client.run(line)), "{line}");
         }
     }
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
+fn a_transaction_streams_a_thousand_replies_of_a_sparse_string_in_bounded_memory() {
+    const BYTES: usize = 500 << 20;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    cluster.client(0).run(&format!("SETRANGE k {} x", BYTES - 1)).integer();
+    let mut stream = TcpStream::connect(cluster.nodes[0].address()).unwrap();
+    stream.write_all(format!("MULTI\r\n{}EXEC\r\n", "GET k\r\n".repeat(1_000)).as_bytes()).unwrap();
+    let mut reader = BufReader::new(stream);
+    let mut expect = |skipped_bytes: usize, expected: String| {
+        std::io::copy(&mut reader.by_ref().take(skipped_bytes as u64), &mut std::io::sink()).unwrap();
+        let mut bytes = vec![0; expected.len()];
+        reader.read_exact(&mut bytes).unwrap();
+        assert_eq!(String::from_utf8_lossy(&bytes), expected);
+    };
+    expect(0, format!("+OK\r\n{}*1000\r\n${BYTES}\r\n", "+QUEUED\r\n".repeat(1_000)));
+    expect(BYTES - 1, format!("x\r\n${BYTES}\r\n"));
+    assert_eq!(cluster.client(0).run("SET other v"), Reply::ok());
     assert_bounded_memory(&cluster);
 }
 

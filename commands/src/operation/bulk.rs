@@ -61,7 +61,11 @@ impl BulkWrite {
                 Element::new(ChunkGeneration::default().chunk(index), Version::ZERO, b"", chunk)
             }))
         });
-        BulkWrite::replace(chunks, expiry)
+        let mut marker = Patch::default();
+        marker.put(ElementId::REWRITTEN, b"", b"");
+        let mut write = BulkWrite::replace(chunks, expiry);
+        write.leading_rows.push(row_from_patch(marker));
+        write
     }
 
     /// Updates or removes `elements`, which must be in ID order.

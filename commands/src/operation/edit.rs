@@ -123,7 +123,9 @@ impl<'a> StringEditor<'a> {
         // Of the touched chunks, write only those that have changed, and the string's last chunk, which
         // determines the string's length. Padding need not be written, because a missing chunk reads as
         // zeros.
-        let generation = plain_string.generation().unwrap_or_else(|| self.record.new_chunk_generation());
+        let is_new_string = plain_string.generation().is_none() && !plain_string.is_in_register();
+        let origin = if is_new_string { self.record.newest_version() } else { self.record.base() };
+        let generation = plain_string.generation().unwrap_or(origin.into());
         let (mut patch, mut is_any_chunk_modified) = (Patch::default(), false);
         for (&index, chunk) in chunk_indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
             let (is_modified, is_last) =
@@ -139,8 +141,11 @@ impl<'a> StringEditor<'a> {
             touch.delete(ElementId::UNUSED);
             return (self.always_writes.then_some(touch), result);
         }
-        if self.record.has_expired(self.now) {
-            elements::clear_expired(&mut patch, self.record);
+        if is_new_string {
+            patch.put(ElementId::REWRITTEN, b"", b"");
+            if self.record.has_expired(self.now) {
+                elements::clear_expired(&mut patch, self.record);
+            }
         } else if plain_string.is_in_register() {
             // The string is still stored in the register, so copy the parts that this edit has not changed
             // into chunks, and mark the register's value as obsolete (`ElementId::REWRITTEN`). The copied
@@ -451,11 +456,22 @@ mod tests {
         let (new, _) = record_after(&string(&[2; LENGTH], 3), &APPEND, 4);
         for old in old_strings() {
             let stale = old.merge(&rows_of(&new, &APPEND, 5));
-            let value = visible_value(&stale);
-            assert!(!(value.contains(&1) && value.contains(&2)));
+            assert!(visible_value(&stale) == visible_value(&old));
             // An edit at ONE on that replica does not damage the new value either.
             let (stale, _) = record_after(&stale, &Rmw::SetBit { offset: 0, bit: true }, 6);
             assert!(!visible_value(&stale.merge(&new)).contains(&1));
+        }
+    }
+
+    #[test]
+    fn a_replica_that_has_missed_an_expiry_ignores_the_edits_of_the_next_value() {
+        let expire = Rmw::Expire { at: UnixMillis(2_000), condition: ExpireCondition::Always };
+        let create = Rmw::SetRange { offset: 2 * LENGTH as u64, value: b"x", bytes_max: u64::MAX };
+        for old in old_strings() {
+            let (expired, _) = record_after(&old, &expire, 3);
+            let (new, _) = record_after_at(&expired, &create, 4, UnixMillis(2_000));
+            assert!(visible_value(&new) == [&[0; 2 * LENGTH][..], b"x"].concat());
+            assert!(visible_value(&old.merge(&rows_of(&new, &APPEND, 5))) == visible_value(&old));
         }
     }
 

@@ -97,7 +97,8 @@ pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
         patch.set_expiry(None);
     }
     // Mark the expired value in the register and the counter cells as obsolete.
-    if record.register().is_some() || record.has_counters() {
+    if (record.register().is_some() || record.has_counters()) && !changed_ids.contains(&ElementId::REWRITTEN)
+    {
         patch.put(ElementId::REWRITTEN, b"", b"");
     }
 }

@@ -33,7 +33,7 @@ const INDEX_BITS: u32 = 20;
 const INDEX_MASK: u128 = (1 << INDEX_BITS) - 1;
 
 /// Identifies the value that a chunk belongs to. It consists of the upper 108 bits of the version of the row that the
-/// value started from: the register, or a tombstone. Generations are therefore ordered like versions, and two nodes
+/// value started from: the register, or else the key's newest row. Generations are therefore ordered like versions, and two nodes
 /// that modify the same value use the same generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkGeneration(u128);
@@ -63,9 +63,10 @@ impl ChunkGeneration {
 
 impl ElementId {
     /// The ID of a marker element, which says that the key was *rewritten*: its elements have replaced the
-    /// register's value, so that value must be ignored. The marker is written in two cases. In the first, the
-    /// whole value has been copied into chunks. In the second, the value has expired (along with any counter
-    /// cells based on it), and a command has then created the key again by adding elements.
+    /// register's value, so that value must be ignored. The marker is written when the whole value has been copied
+    /// into chunks, and when a string is created as chunks. It is also written when the value has expired (along
+    /// with any counter cells based on it), and a command then creates the key again by adding elements. Chunks
+    /// of a generation that is newer than the marker belong to a later value, and are ignored.
     pub const REWRITTEN: ElementId = ElementId { kind: ElementKind::Chunk, raw: u128::MAX };
 
     /// Whether the element belongs to a string (a chunk or a HyperLogLog sketch) instead of a collection.

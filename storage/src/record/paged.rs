@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn the_recent_chunks_of_a_rewritten_string_are_sent_without_its_emptied_register() {
         let (_, rewritten) = plain_and_rewritten_string();
-        let rewritten_generation = rewritten.new_chunk_generation();
+        let rewritten_generation = ChunkGeneration::from(rewritten.base());
         let delta = rewritten.clone().into_delta(&DeltaCursor::since(Hlc(15)).encode()).unwrap();
         for recent in [delta, rewritten.retain_elements_since(Hlc(15))] {
             assert_eq!(recent.register(), None);

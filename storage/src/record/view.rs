@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::{Collection, CounterCell, Record};
-use crate::elements::{ChunkGeneration, ChunkedString, ElementKind, Elements};
+use crate::elements::{ChunkedString, ElementKind, Elements};
 use crate::row::StringEncoding;
 use crate::version::{UnixMillis, Version};
 
@@ -81,11 +81,6 @@ impl Record {
             Some(elements) => Some(ChunkedString::new(register, elements)),
             None => register.map(|(_, value)| ChunkedString::from(value)),
         }
-    }
-
-    /// The generation for the chunks of a string that has none yet.
-    pub fn new_chunk_generation(&self) -> ChunkGeneration {
-        self.elements().and_then(Elements::rewrite_version).unwrap_or(Version::ZERO).max(self.base()).into()
     }
 
     /// The register's version and value, if it has a value.
