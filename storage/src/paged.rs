@@ -367,6 +367,15 @@ impl PagedCollections {
         self.rotate_queue().take(count).filter(|collection| collection.is_checkpoint_due())
     }
 
+    /// The collections that have pages, and may have been modified since their last checkpoint.
+    pub(crate) fn with_logs(&self) -> impl Iterator<Item = Arc<PagedCollection>> {
+        self.all().into_iter().filter(|collection| {
+            (collection.logged_rows() > 0 || collection.is_checkpoint_due())
+                && !collection.is_building()
+                && !collection.demand.is_dormant()
+        })
+    }
+
     /// The collections that should be checkpointed before a shutdown, so that they load quickly afterward. Those that
     /// have yet to be built come last.
     pub(crate) fn with_long_logs(&self) -> Vec<Arc<PagedCollection>> {

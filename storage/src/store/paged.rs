@@ -35,6 +35,10 @@ const DORMANT_LOGGED_ROWS_MAX: usize = 1 << 20;
 const FLUSHED_DELETIONS_MIN: usize = 256;
 const IDLE_CALLS_BEFORE_FLUSH: usize = 50;
 
+/// Once in this many maintenance calls, about a minute, every modified collection is checkpointed, however short its log
+/// is. Only a checkpoint frees the pages of removed elements, and a few removals can free many megabytes.
+const CALLS_PER_PERIODIC_CHECKPOINT: usize = 600;
+
 /// The state of [`Store::maintain_pages`].
 #[derive(Default)]
 pub(super) struct PageMaintenance {
@@ -268,6 +272,9 @@ impl Store {
         if maintenance.call_count.is_multiple_of(IDLE_CALLS_BEFORE_FLUSH) {
             self.reclaim_staged_chunks()?;
         }
+        if maintenance.call_count.is_multiple_of(CALLS_PER_PERIODIC_CHECKPOINT) {
+            self.paged.with_logs().for_each(|collection| self.paged.request_review(&collection));
+        }
         let deleted_count = self.with_disk(|disk| self.paged.collect_garbage(disk))?;
         maintenance.unflushed_deletions += deleted_count;
         maintenance.idle_calls =
@@ -338,8 +345,16 @@ impl Store {
         }
     }
 
-    /// Compacts the pages of paged collections, which frees the space of those that were deleted. May block.
+    /// Checkpoints the modified collections, deletes the pages that this leaves unused, and frees their space. May
+    /// block.
     pub fn compact_pages(&self) -> Result<(), StorageError> {
+        for collection in self.paged.with_logs() {
+            let _maintenance = self.page_maintenance.lock();
+            self.maintain_collection(collection, MAINTENANCE_STEPS_MAX)?;
+        }
+        let maintenance = self.page_maintenance.lock();
+        self.with_disk(|disk| self.paged.collect_garbage(disk))?;
+        drop(maintenance);
         self.engine.compact_family(Family::Pages)
     }
 }

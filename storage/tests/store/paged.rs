@@ -98,6 +98,15 @@ fn assert_matches_rows(store: &Store) {
     assert_eq!(live_key_count(store, 0, UnixMillis(1)), u64::from(rows.is_live(UnixMillis(1))));
 }
 
+fn page_bytes(disk: &MemoryDisk) -> usize {
+    let mut bytes = 0;
+    disk.edit_page_entries(|_, value| {
+        bytes += value.len();
+        true
+    });
+    bytes
+}
+
 fn page_entry_count(disk: &MemoryDisk) -> usize {
     let mut count = 0;
     disk.edit_page_entries(|_, _| {
@@ -374,6 +383,29 @@ fn replaced_pages_and_those_of_a_flushed_collection_are_deleted() {
     store.set_flush_versions(&[version(99, 1)]).unwrap();
     settle(&store);
     assert!(page_entry_count(&memory_disk) <= 2, "only the directory entry and the checkpoint may remain");
+}
+
+#[test]
+fn the_pages_of_a_few_removed_elements_are_deleted_periodically_and_by_a_compaction() {
+    let periodic_maintenance = |store: &Store| (0..1_000).for_each(|_| _ = store.maintain_pages().unwrap());
+    let compaction = |store: &Store| store.compact_pages().unwrap();
+    for reclaim in [periodic_maintenance, compaction] {
+        let memory_disk = MemoryDisk::new();
+        let store = open(&Disk::Memory(memory_disk.clone()), 1 << 20);
+        write_long_members(&store, 0..200, 1_000);
+        store.load(key()).unwrap();
+        settle(&store);
+        let (initial_bytes, mut patch) = (page_bytes(&memory_disk), Patch::default());
+        store.load(key()).unwrap().elements().unwrap().ids().skip(1).for_each(|id| patch.delete(id));
+        commit(&store, &[patch_row(1 << 20, &patch.into_bytes())]);
+        reclaim(&store);
+        assert!(
+            page_bytes(&memory_disk) < initial_bytes / 4,
+            "{} of {initial_bytes}",
+            page_bytes(&memory_disk)
+        );
+        assert_matches_rows(&store);
+    }
 }
 
 #[test]
