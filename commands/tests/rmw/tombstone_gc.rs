@@ -178,3 +178,15 @@ fn garbage_collection_does_not_bring_back_an_expiry() {
     check_rounds([expiring, &["SADD k a b", "SREM k a"], &["SADD k a"]]).unwrap();
     check_rounds([&["SADD k a", "SET k 1 GET PXAT 7000", "PERSIST k"], &[], &["INCR k"]]).unwrap();
 }
+
+#[test]
+fn a_long_string_that_is_created_on_a_purged_key_does_not_inherit_its_expiry() {
+    let replicas = Replicas([Store::in_memory(), Store::in_memory()]);
+    replicas.run(0, "SET k v GET PXAT 500", version_at(SETUP_TIME, 0));
+    replicas.sweep(SWEEP_TIME);
+    (0..2).for_each(|replica| replicas.collect_garbage(replica, WATERMARK_MS, 1 + replica));
+    let (mut expected, line) = (Record::ABSENT, "SETRANGE k 69000 b");
+    run_without_gc(&mut expected, line, version_at(NOW, 0));
+    replicas.run(1, line, version_at(NOW, 0));
+    replicas.check(&expected, NOW).unwrap();
+}

@@ -100,7 +100,8 @@ impl Record {
     }
 
     /// Whether the register had expired by `gc_watermark`, and a write that did not see it has added elements. A
-    /// write that sees an expired register marks it as [rewritten](ElementId::REWRITTEN).
+    /// write that sees an expired register marks it as [rewritten](ElementId::REWRITTEN), and overrides its expiry. A new
+    /// string has only the marker. The marker of a first edit has the timestamp of the register that the edit has copied.
     fn has_new_elements_on_expired_register(&self, gc_watermark: Hlc) -> bool {
         // A projection knows the kinds of the elements that it omits, but not their versions.
         let is_new_value = |elements: &Elements| {
@@ -108,8 +109,14 @@ impl Record {
                 || elements.has_any(ElementKind::Chunk)
                 || elements.newest_version().hlc > gc_watermark
         };
+        let has_seen_register = |elements: &Elements| {
+            let is_first_edit = |marker: Version| marker.hlc == self.base().hlc;
+            elements
+                .rewrite_version()
+                .is_some_and(|marker| is_first_edit(marker) || elements.expiry_override().is_some())
+        };
         self.register().and_then(|register| register.expiry).is_some_and(|at| at.0 <= gc_watermark.millis())
-            && self.elements().is_some_and(|elements| !elements.is_rewritten() && is_new_value(elements))
+            && self.elements().is_some_and(|elements| !has_seen_register(elements) && is_new_value(elements))
     }
 
     /// A builder with the register, and with the counter and sibling cells whose version satisfies `is_kept`.
