@@ -1,7 +1,9 @@
 //! Memory and CPU statistics of this process, from Linux's `/proc`. A value that cannot be read is 0. On
 //! operating systems other than Linux, all values are 0.
 
+use std::ffi::CStr;
 use std::fs;
+use std::ptr::null_mut;
 
 /// Clock ticks per second in `/proc/self/stat`: `USER_HZ`, which is 100 on all current Linux architectures.
 const TICKS_PER_SECOND: u64 = 100;
@@ -43,6 +45,16 @@ impl ProcessStats {
 /// Like [`ProcessStats::resident_bytes`], without reading the other statistics.
 pub fn resident_bytes() -> u64 {
     kib_field(&fs::read_to_string("/proc/self/status").unwrap_or_default(), "VmRSS:")
+}
+
+/// Makes the allocator return its free pages to the operating system now, instead of over the next second.
+pub fn release_free_memory() {
+    // Arena 4096 (`MALLCTL_ARENAS_ALL`) stands for all arenas.
+    const PURGE: &CStr = c"arena.4096.purge";
+    #[expect(unsafe_code, reason = "tikv-jemalloc-ctl has no safe wrapper for this control")]
+    // SAFETY: The name is a C string. The control is thread-safe, and neither reads nor writes a value.
+    let status = unsafe { tikv_jemalloc_sys::mallctl(PURGE.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+    debug_assert_eq!(status, 0, "jemalloc has the control {PURGE:?}");
 }
 
 /// The value of the field `name` in bytes, from a `text` whose lines have the form `name  number kB`.

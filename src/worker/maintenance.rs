@@ -44,12 +44,21 @@ pub fn run(node: &Node, should_stop: &AtomicBool) {
     }
 }
 
-/// Adjusts the row cache to the resident memory of the process until `should_stop` is set. This needs its own
-/// thread, because the other loops wait for the disk just when buffers grow.
+/// Limits the resident memory of the process until `should_stop` is set: first releases the allocator's free pages,
+/// and then shrinks the row cache. This needs its own thread, because the other loops wait for the disk just when
+/// buffers grow.
 pub fn run_memory_control(node: &Node, should_stop: &AtomicBool) {
-    while !should_stop.load(Ordering::Acquire) {
+    let pressure_percent = || {
         let resident_bytes = usize::try_from(process::resident_bytes()).unwrap_or(usize::MAX);
-        node.store.balance_memory(node.config.load().memory_pressure_percent(resident_bytes));
+        node.config.load().memory_pressure_percent(resident_bytes)
+    };
+    while !should_stop.load(Ordering::Acquire) {
+        let mut percent = pressure_percent();
+        if percent > 0 {
+            process::release_free_memory();
+            percent = pressure_percent();
+        }
+        node.store.balance_memory(percent);
         thread::park_timeout(MEMORY_INTERVAL);
     }
 }
