@@ -211,6 +211,30 @@ fn every_kind_of_repair_copies_a_string_larger_than_the_memory_in_bounded_memory
 }
 
 #[test]
+fn read_repair_copies_many_long_strings_at_once_in_bounded_memory() {
+    const PART_COUNT: usize = 200;
+    const PART: &[u8] = &[b'x'; 30_000];
+    let flags = ["--max-hint-bytes", "0", "--repair-interval", "0"];
+    let mut cluster = Cluster::start_with(3, &[&MEMORY_FLAGS[..], &flags].concat());
+    cluster.nodes[2].kill();
+    let (keys, mut client) = (["a", "b", "c", "d", "e", "f", "g", "h"], cluster.client(0));
+    for key in keys {
+        (0..PART_COUNT).for_each(|_| _ = client.call(&[b"APPEND", key.as_bytes(), PART]).integer());
+    }
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    std::thread::scope(|scope| {
+        for (key, mut client) in keys.map(|key| (key, cluster.client(2))) {
+            let len = Reply::Integer((PART_COUNT * PART.len()).try_into().unwrap());
+            scope.spawn(move || {
+                eventually_equals("a quorum agrees", &len, || client.run(&format!("STRLEN {key}")))
+            });
+        }
+    });
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
 fn a_replica_that_has_lost_its_disk_returns_a_long_string() {
     let mut cluster = Cluster::start_with(3, &MEMORY_FLAGS);
     let mut client = cluster.client(0);

@@ -5,6 +5,9 @@
 //! differ afterward, the next exchange covers a longer window. This exponential search makes the cost depend on how
 //! long a replica was out of date, not on the size of the collection.
 //!
+//! The more exchanges a worker is running, the smaller their batches are. That limits their memory, and yet none of them
+//! waits for another.
+//!
 //! An exchange only stores rows, as anti-entropy does, and a read still returns only a record on which a quorum
 //! agrees. If even an exchange of all rows does not make the digests match, the read fetches the whole records.
 
@@ -228,6 +231,9 @@ impl Transfer {
     }
 
     fn read_batch(&mut self, cx: &mut Context<'_>) -> bool {
+        let is_running = |repair: &&DeltaRepair| matches!(repair.exchange, Exchange::Running(_));
+        let exchange_count = cx.env.delta_repairs.iter().filter(is_running).count();
+        self.next_batch = self.next_batch.map(|cursor| cursor.shared_by(exchange_count));
         let Some(cursor) = self.next_batch.filter(|_| running_repair(cx).is_some()).map(DeltaCursor::encode)
         else {
             return false;

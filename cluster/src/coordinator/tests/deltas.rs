@@ -121,7 +121,7 @@ fn an_exchange_pulls_from_all_peers_in_one_round_trip_and_pushes_to_all_replicas
 #[test]
 fn concurrent_pulls_of_several_batches_advance_independently_and_end_before_the_pushes_begin() {
     // The fields of each peer fill three batches.
-    let mut read = DivergedRead::start(2_500);
+    let mut read = DivergedRead::start(625);
     let (merged, slow) = (read.merged_digest(&[2, 3, 4, 5]), read.hint_holders[0]);
     let others: Vec<u64> = (2..=5).filter(|&node| node != slow).collect();
     (0..3).for_each(|_| read.round_trip(&others));
