@@ -2,13 +2,13 @@
 
 use std::io::Read;
 
-use gyre_rdb::{Error, ExpiringField, Part, PayloadWriter, Value};
+use gyre_rdb::{BloomPart, Error, ExpiringField, Part, PayloadWriter, Value};
 use gyre_storage::{
     Element, ElementId, ElementKind, ElementScan, FieldAttributes, Sorter, SpillSpace, UnixMillis, Version,
 };
-use itertools::Itertools;
+use itertools::{Either, Itertools};
 
-use crate::bloom::filter::Filter;
+use crate::bloom::filter::{Filter, LayerBuilder};
 use crate::error::{CommandError, text_error};
 use crate::multi_key::{list_element, named_element};
 use crate::order::{self, ORDERED_LEN_MAX};
@@ -86,8 +86,7 @@ fn fills_piece(mut sizes: impl Iterator<Item = usize>, bytes_max: usize) -> bool
 fn parts(key: KeyView) -> Option<impl Iterator<Item = Part>> {
     let kind = key.elements().kind()?;
     let mut remaining = Some(match kind {
-        // A filter is converted in one part.
-        ElementKind::Bloom => Vec::new().into(),
+        ElementKind::Bloom => return Some(Either::Left(Filter::parts(key).map(Part::Bloom))),
         ElementKind::Stream => key.scan_all(ElementKind::StreamEntry),
         _ => order::scan(key.elements(), kind),
     });
@@ -101,7 +100,7 @@ fn parts(key: KeyView) -> Option<impl Iterator<Item = Part>> {
         remaining.take_if(|remaining| remaining.len() == 0);
         Some(Part::Elements(to_value(&key, kind, &elements)))
     });
-    Some(element_parts.chain(stream.into_iter().flat_map(stream::metadata_parts)))
+    Some(Either::Right(element_parts.chain(stream.into_iter().flat_map(stream::metadata_parts))))
 }
 
 /// Converts some `elements` of the collection in `key`, which has the type `kind`.
@@ -111,7 +110,6 @@ fn to_value(key: &KeyView, kind: ElementKind, elements: &[Element]) -> Value {
     let items = elements.iter();
     match kind {
         ElementKind::Json => Value::Json(items.map(value).next().unwrap_or_default()),
-        ElementKind::Bloom => Value::Bloom(Filter::read(key).to_rdb(Some(key))),
         ElementKind::Hash if key.has_expiring_fields() => Value::ExpiringHash(
             items
                 .map(|field| (name(field), value(field), field.attributes().expiry.map(|at| at.0)))
@@ -140,11 +138,18 @@ pub fn from_payload<R: Read>(
     space: &SpillSpace,
 ) -> Result<Decoded, CommandError> {
     let mut builder = CollectionBuilder { space, now, sorter: Sorter::by_id(space), field_count: 0 };
-    let (mut pending, mut verdict) = (stream::PendingJoin::new(space), Ok(()));
+    let (mut pending, mut verdict, mut layer) = (stream::PendingJoin::new(space), Ok(()), None);
     let last_part = gyre_rdb::restore_in_parts(open, payload_bytes, bytes_max, &mut |part| match part {
         Part::Elements(value) => drop(builder.add(value)),
         Part::Group(item) if verdict.is_ok() => verdict = pending.add(item),
-        Part::Group(_) | Part::StreamMetadata(_) => {}
+        Part::Bloom(BloomPart::LayerHeader { layer: shape, expansion }) => {
+            layer = LayerBuilder::new(shape, expansion);
+        }
+        // `Filter::check` rejects the filter if a layer is invalid.
+        Part::Bloom(BloomPart::Bits(bits)) if let Some(layer) = &mut layer => {
+            layer.add(&bits).for_each(|block| builder.sorter.push(block));
+        }
+        Part::Group(_) | Part::StreamMetadata(_) | Part::Bloom(_) => {}
     });
     let last_part = last_part.map_err(restore_error)?;
     match &last_part {
@@ -212,7 +217,7 @@ impl CollectionBuilder<'_> {
             }
             Value::ExpiringHash(fields) => (Hash, &mut fields.into_iter().map(field)),
             Value::Json(text) => (ElementKind::Json, &mut json::document::to_element(&text).into_iter()),
-            Value::Bloom(filter) => (ElementKind::Bloom, &mut Filter::elements_of(filter)),
+            Value::Bloom(filter) => (ElementKind::Bloom, &mut Filter::headers_of(filter)),
             Value::SortedSet(members) => (
                 SortedSet,
                 &mut members

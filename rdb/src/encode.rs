@@ -42,7 +42,7 @@ pub(crate) fn put_header(out: &mut Vec<u8>, value: &Value, item_count: usize) {
         Value::Hash(_) => 4,
         Value::SortedSet(_) => 5,
         Value::Stream(_) => 19,
-        Value::Json(_) | Value::Bloom(_) => 7,
+        Value::Json(_) | Value::Bloom(_) => modules::MODULE,
         Value::ExpiringHash(_) => EXPIRING_HASH,
     });
     match value {

@@ -27,8 +27,10 @@ pub use aof::AofReader;
 pub use encode::EXPIRING_HASH;
 pub use error::{Error, Unsupported};
 pub use file::{DumpEntry, FileItem, LARGE_PAYLOAD_BYTES_MIN, RdbReader, RdbWriter};
-pub use modules::{BloomFilter, BloomLayer};
-pub use payload::{PayloadWriter, dump, dump_libraries, restore, restore_in_parts, restore_libraries};
+pub use modules::{BloomFilter, BloomLayer, BloomPart};
+pub use payload::{
+    PayloadWriter, dump, dump_libraries, is_restored_in_parts, restore, restore_in_parts, restore_libraries,
+};
 pub use stream::{ConsumerGroup, GroupItem, PendingEntry, StreamConsumer, StreamEntry, StreamValue};
 pub use value::Dialect;
 
@@ -61,6 +63,8 @@ pub enum Part {
     /// A stream without its entries and groups.
     StreamMetadata(StreamValue),
     Group(GroupItem),
+    /// A Bloom filter consists only of these parts.
+    Bloom(BloomPart),
 }
 
 /// Receives parts of a collection while the rest is being decoded. Without one, a value is decoded whole.

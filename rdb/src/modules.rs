@@ -3,11 +3,15 @@
 //! A module value consists of an ID, which holds a type name and a version, and of tagged items.
 
 use std::io::Read;
+use std::iter::once;
 
-use crate::Value;
 use crate::error::{Error, Unsupported};
 use crate::primitives::{put_length, put_string};
 use crate::source::Source;
+use crate::{Part, PartSink, Value};
+
+/// The type code of a module value.
+pub(crate) const MODULE: u8 = 7;
 
 const LETTERS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 const VERSION_BITS: u32 = 10;
@@ -46,7 +50,63 @@ pub struct BloomLayer {
     pub item_count: u64,
 }
 
+/// A part of a [`BloomFilter`] that is not in memory as a whole. The variants are in the order of the encoding.
+#[derive(Clone, Debug, PartialEq)]
+pub enum BloomPart {
+    /// The filter without its bits.
+    Header(BloomFilter),
+    /// Precedes the bits of a layer. The decoder does not know the layer's item count yet, and reports 0.
+    LayerHeader {
+        layer: BloomLayer,
+        expansion: u32,
+    },
+    /// The next bytes of the layer's bits. The decoder passes multiples of 4 KiB, except at the end of a layer.
+    Bits(Vec<u8>),
+    LayerFooter {
+        item_count: u64,
+    },
+    Footer,
+}
+
+impl BloomPart {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        let put_numbers = |out: &mut Vec<u8>, numbers: &[u64]| {
+            for &number in numbers {
+                out.push(UNSIGNED);
+                put_length(out, number);
+            }
+        };
+        match self {
+            BloomPart::Header(filter) => {
+                put_length(out, module_id(BLOOM));
+                put_numbers(out, &[filter.item_count(), filter.layers.len() as u64]);
+                put_numbers(out, &[filter.options().into(), filter.expansion.into()]);
+            }
+            BloomPart::LayerHeader { layer, .. } => {
+                for (number, double) in [
+                    (layer.capacity, layer.error_rate),
+                    (layer.hash_count.into(), BloomLayer::bits_per_item(layer.error_rate)),
+                ] {
+                    put_numbers(out, &[number]);
+                    out.extend([DOUBLE].into_iter().chain(double.to_le_bytes()));
+                }
+                put_numbers(out, &[layer.bit_count, 0]);
+                out.push(STRING);
+                put_length(out, layer.bytes());
+            }
+            BloomPart::Bits(bits) => out.extend_from_slice(bits),
+            BloomPart::LayerFooter { item_count } => put_numbers(out, &[*item_count]),
+            BloomPart::Footer => out.push(END),
+        }
+    }
+}
+
 impl BloomLayer {
+    /// The size of the layer's bits, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.bit_count.div_ceil(8)
+    }
+
     /// The optimal number of bits per item for `error_rate`.
     pub fn bits_per_item(error_rate: f64) -> f64 {
         /// The square of ln 2, with the precision that Redis uses.
@@ -56,6 +116,25 @@ impl BloomLayer {
 }
 
 impl BloomFilter {
+    /// The parts that encode this filter. The filter need not hold its bits: `read_bits` returns those of the layer
+    /// with a given index, in pieces that add up to [`BloomLayer::bytes`].
+    pub fn parts<I, F>(&self, read_bits: F) -> impl Iterator<Item = BloomPart> + use<I, F>
+    where
+        I: IntoIterator<Item = Vec<u8>>,
+        F: Fn(usize) -> I,
+    {
+        let (layers, expansion) =
+            (Vec::from_iter(self.layers.iter().map(|(layer, _)| *layer)), self.expansion);
+        let header =
+            BloomFilter { expansion, layers: layers.iter().map(|layer| (*layer, Vec::new())).collect() };
+        let layer_parts = layers.into_iter().enumerate().flat_map(move |(index, layer)| {
+            once(BloomPart::LayerHeader { layer, expansion })
+                .chain(read_bits(index).into_iter().map(BloomPart::Bits))
+                .chain([BloomPart::LayerFooter { item_count: layer.item_count }])
+        });
+        once(BloomPart::Header(header)).chain(layer_parts).chain([BloomPart::Footer])
+    }
+
     fn item_count(&self) -> u64 {
         self.layers.iter().map(|(layer, _)| layer.item_count).fold(0, u64::saturating_add)
     }
@@ -112,12 +191,20 @@ impl BloomFilter {
     }
 }
 
-/// Reads a module value.
-pub(crate) fn read<R: Read>(source: &mut Source<R>) -> Result<Result<Value, Unsupported>, Error> {
+/// Whether the value that begins with `start`, after its type code, is a Bloom filter.
+pub(crate) fn is_bloom_filter(start: &[u8]) -> bool {
+    Source::new(start, 0).length().is_ok_and(|id| id == module_id(BLOOM))
+}
+
+/// Reads a module value. If there is a `sink`, only the sink receives the bits of a Bloom filter.
+pub(crate) fn read<R: Read>(
+    source: &mut Source<R>,
+    sink: PartSink<'_>,
+) -> Result<Result<Value, Unsupported>, Error> {
     let id = source.length()?;
     let value = match id {
         _ if id == module_id(JSON) => Some(Value::Json(item(source, STRING)?.string()?)),
-        _ if id == module_id(BLOOM) => read_bloom_filter(source)?.map(Value::Bloom),
+        _ if id == module_id(BLOOM) => read_bloom_filter(source, sink)?.map(Value::Bloom),
         _ => None,
     };
     skip_items(source)?;
@@ -156,7 +243,10 @@ fn item<R: Read>(source: &mut Source<R>, tag: u8) -> Result<&mut Source<R>, Erro
     if source.byte()? == tag { Ok(source) } else { Err(MALFORMED) }
 }
 
-fn read_bloom_filter<R: Read>(source: &mut Source<R>) -> Result<Option<BloomFilter>, Error> {
+fn read_bloom_filter<R: Read>(
+    source: &mut Source<R>,
+    mut sink: PartSink<'_>,
+) -> Result<Option<BloomFilter>, Error> {
     let long = |source: &mut Source<R>| item(source, UNSIGNED)?.length();
     let short = |source: &mut Source<R>| u32::try_from(long(source)?).map_err(|_| MALFORMED);
     let double = |source: &mut Source<R>| item(source, DOUBLE)?.array().map(f64::from_le_bytes);
@@ -167,12 +257,26 @@ fn read_bloom_filter<R: Read>(source: &mut Source<R>) -> Result<Option<BloomFilt
     for _ in 0..layer_count {
         let (capacity, error_rate, hash_count, _) =
             (long(source)?, double(source)?, short(source)?, double(source)?);
-        let (bit_count, _, bits, item_count) =
-            (long(source)?, long(source)?, item(source, STRING)?.string()?, long(source)?);
-        if bit_count.div_ceil(8) > bits.len() as u64 {
+        let (bit_count, _) = (long(source)?, long(source)?);
+        let (layer, mut bits) =
+            (BloomLayer { capacity, error_rate, hash_count, bit_count, item_count: 0 }, Vec::new());
+        if let Some(sink) = &mut sink {
+            sink(Part::Bloom(BloomPart::LayerHeader { layer, expansion: filter.expansion }));
+        }
+        let mut missing_bytes = usize::try_from(layer.bytes()).map_err(|_| MALFORMED)?;
+        item(source, STRING)?.string_in_pieces(|mut piece| {
+            // Bytes beyond the layer's size have no meaning.
+            piece.truncate(missing_bytes);
+            missing_bytes -= piece.len();
+            match &mut sink {
+                Some(sink) => sink(Part::Bloom(BloomPart::Bits(piece))),
+                None => bits.extend(piece),
+            }
+        })?;
+        if missing_bytes > 0 {
             return Err(MALFORMED);
         }
-        filter.layers.push((BloomLayer { capacity, error_rate, hash_count, bit_count, item_count }, bits));
+        filter.layers.push((BloomLayer { item_count: long(source)?, ..layer }, bits));
     }
     Ok(Some(filter))
 }
@@ -185,29 +289,7 @@ pub(crate) fn put_json(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 pub(crate) fn put_bloom_filter(out: &mut Vec<u8>, filter: &BloomFilter) {
-    let put = |out: &mut Vec<u8>, numbers: &[u64]| {
-        for &number in numbers {
-            out.push(UNSIGNED);
-            put_length(out, number);
-        }
-    };
-    put_length(out, module_id(BLOOM));
-    put(
-        out,
-        &[filter.item_count(), filter.layers.len() as u64, filter.options().into(), filter.expansion.into()],
-    );
-    for (layer, bits) in &filter.layers {
-        for (number, double) in [
-            (layer.capacity, layer.error_rate),
-            (layer.hash_count.into(), BloomLayer::bits_per_item(layer.error_rate)),
-        ] {
-            put(out, &[number]);
-            out.extend([DOUBLE].into_iter().chain(double.to_le_bytes()));
-        }
-        put(out, &[layer.bit_count, 0]);
-        out.push(STRING);
-        put_string(out, bits);
-        put(out, &[layer.item_count]);
-    }
-    out.push(END);
+    filter
+        .parts(|index| filter.layers.get(index).map(|(_, bits)| bits.clone()))
+        .for_each(|part| part.put(out));
 }

@@ -9,7 +9,7 @@ use crate::encode::{self, VERSION};
 use crate::primitives;
 use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
-use crate::{Error, Part, PartSink, Value, stream};
+use crate::{Error, Part, PartSink, Value, modules, stream};
 
 /// The lowest RDB version number that denotes a Valkey format rather than a Redis format.
 const VALKEY_VERSION_MIN: u16 = 80;
@@ -56,7 +56,7 @@ pub(crate) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Encodes the `DUMP` payload of a collection or a string from its [parts](Part), the first of which must be [`Part::Elements`]. The
+/// Encodes the `DUMP` payload of a collection or a string from its [parts](Part), which must be in order. The
 /// caller passes all of them twice: first to [`PayloadWriter::measure`], and then to [`PayloadWriter::write`].
 #[derive(Clone, Default)]
 pub struct PayloadWriter {
@@ -120,6 +120,10 @@ impl PayloadWriter {
                 stream::put_metadata(out, stream, self.entry_count, self.first_entry_id);
             }
             Part::Group(item) => item.put(out),
+            Part::Bloom(part) => {
+                out.extend(is_first.then_some(modules::MODULE));
+                part.put(out);
+            }
         }
     }
 }
@@ -135,7 +139,7 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
 
 /// Like [`restore`], but passes most elements of a large collection to `sink`, in order and a few at a time. The
 /// result has the last elements, and the metadata, first entry, groups and consumers of a stream. Only `sink` receives
-/// its pending entries.
+/// its pending entries, and the layer headers and bits of a Bloom filter.
 ///
 /// `bytes_max` limits the total of all parts. `open` returns a reader for the payload, which has `payload_bytes` bytes.
 /// It is read twice, because its version and checksum are at the end.
@@ -154,6 +158,16 @@ pub fn restore_in_parts<R: Read>(
         return Err(Error::Checksum);
     }
     decode(open().take(content_bytes), version, bytes_max, Some(sink))
+}
+
+/// Whether [`restore_in_parts`] can divide the value of the payload that begins with `start`. It cannot divide a string
+/// or a JSON document. Returns `false` if `start` is too short to tell.
+pub fn is_restored_in_parts(start: &[u8]) -> bool {
+    match start {
+        [] | [0, ..] => false,
+        [modules::MODULE, value @ ..] => modules::is_bloom_filter(value),
+        _ => true,
+    }
 }
 
 fn decode(content: impl Read, version: u16, bytes_max: u64, sink: PartSink<'_>) -> Result<Value, Error> {

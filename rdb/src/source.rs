@@ -12,6 +12,8 @@ pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CR
 /// At most this much memory is allocated for a string before its bytes have been read, because the length
 /// that the input declares may be wrong.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
+/// The size of the pieces of [`Source::string_in_pieces`].
+const PIECE_BYTES: usize = 64 << 10;
 /// The estimated memory overhead of one string or collection element. It counts against the value's memory
 /// limit, in addition to the bytes of the string or element.
 const ELEMENT_OVERHEAD_BYTES: u64 = 32;
@@ -145,7 +147,27 @@ impl<R: Read> Source<R> {
     }
 
     pub(crate) fn string(&mut self) -> Result<Vec<u8>, Error> {
-        let number = match self.length_or_encoding()? {
+        let length = self.length_or_encoding()?;
+        self.string_with(length)
+    }
+
+    /// Like [`Source::string`], but passes the string to `sink` in pieces. All but the last have [`PIECE_BYTES`]. Only
+    /// a compressed string is in memory as a whole.
+    pub(crate) fn string_in_pieces(&mut self, mut sink: impl FnMut(Vec<u8>)) -> Result<(), Error> {
+        match self.length_or_encoding()? {
+            Length::Plain(length) => {
+                for start in (0..length).step_by(PIECE_BYTES) {
+                    sink(self.bytes((length - start).min(PIECE_BYTES as u64))?);
+                }
+            }
+            encoding => self.string_with(encoding)?.chunks(PIECE_BYTES).map(<[u8]>::to_vec).for_each(sink),
+        }
+        Ok(())
+    }
+
+    /// Reads the rest of a string that begins with `length`.
+    fn string_with(&mut self, length: Length) -> Result<Vec<u8>, Error> {
+        let number = match length {
             Length::Plain(length) => return self.bytes(length),
             Length::Special(0) => i8::from_le_bytes(self.array()?).into(),
             Length::Special(1) => i16::from_le_bytes(self.array()?).into(),

@@ -42,7 +42,7 @@ pub(crate) fn read<R: Read>(
         5 => read_items(source, sink, Value::SortedSet, |source| {
             Ok([(source.string()?, read_binary_score(source)?)])
         })?,
-        7 => return modules::read(source),
+        modules::MODULE => return modules::read(source, sink),
         9 => read_packed_hash(source, Encoding::Zipmap)?,
         10 => Value::List(read_packed_elements(source, Encoding::Ziplist)?),
         11 => Value::Set(read_packed_elements(source, Encoding::Intset(0))?),

@@ -415,6 +415,38 @@ pub(crate) fn assert_bounded_memory(cluster: &Cluster) {
 }
 
 #[test]
+fn a_bloom_filter_larger_than_the_memory_is_dumped_and_restored_in_bounded_memory() {
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let mut client = cluster.client(0);
+    // The first layer is full after 100 items. The second one has 80 MB, of which few blocks are stored.
+    client.run("BF.RESERVE sparse 1e-40 100 EXPANSION 32768");
+    let items = Vec::from_iter((0..120).map(|number| number.to_string())).join(" ");
+    client.run(&format!("BF.MADD sparse {items}"));
+    client.run("BF.RESERVE dense 0.01 50000000");
+    let (mut rng, mut chunk) = (StdRng::seed_from_u64(1), vec![0; 250_000]);
+    for end in (1..=270).map(|number| 1 + number * 250_000) {
+        rng.fill(&mut chunk[..]);
+        assert_eq!(
+            client.call(&[b"BF.LOADCHUNK", b"dense", end.to_string().as_bytes(), &chunk]),
+            Reply::ok()
+        );
+    }
+    for key in ["sparse", "dense"] {
+        let Reply::Bulk(payload) = client.run(&format!("DUMP {key}")) else { panic!("no payload") };
+        assert!(payload.len() > 64 << 20, "{}", payload.len());
+        assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &payload, b"REPLACE"]), Reply::ok());
+        for query in [format!("BF.MEXISTS # {items}"), "BF.DEBUG #".into(), "BF.SCANDUMP # 60000007".into()] {
+            assert!(
+                client.run(&query.replace('#', "copy")) == client.run(&query.replace('#', key)),
+                "{query}"
+            );
+        }
+        assert!(client.run("DUMP copy") == Reply::Bulk(payload));
+    }
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
 fn a_payload_larger_than_the_memory_is_restored_in_bounded_memory() {
     const LEN: usize = 80_000;
     let cluster = Cluster::start_with(1, &MEMORY_FLAGS);

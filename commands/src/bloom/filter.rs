@@ -11,17 +11,20 @@
 
 use std::f64::consts::LN_2;
 
-use gyre_rdb::{BloomFilter, BloomLayer};
+use gyre_rdb::{BloomFilter, BloomLayer, BloomPart};
 use gyre_storage::{Element, ElementId, ElementKind, Version};
 
 use crate::error::CommandError;
 use crate::geohash::truncate_to_u64;
 use crate::hyperloglog::murmur;
 use crate::key_view::KeyView;
+use crate::range_reply::PIECE_BYTES;
 
 pub(super) const KIND: ElementKind = ElementKind::Bloom;
 /// An addition rewrites one block for each hash function.
 const BLOCK_BYTES: usize = 512;
+/// `DUMP` reads this many bytes of a layer at a time.
+const PART_BYTES: usize = PIECE_BYTES / 4;
 const FILTER_BYTES_MAX: usize = 2 << 30;
 /// Each layer halves the error rate, and needs one more hash function.
 const LAYERS_MAX: usize = 128;
@@ -108,7 +111,7 @@ impl Layer {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        usize::try_from(self.shape.bit_count.div_ceil(8)).unwrap_or(usize::MAX)
+        usize::try_from(self.shape.bytes()).unwrap_or(usize::MAX)
     }
 
     /// Adds `count` to this actor's item count, and creates its header if necessary.
@@ -122,22 +125,33 @@ impl Layer {
         element_id(self.tag, u32::try_from(index).expect("a layer has at most 2 GiB"), actor)
     }
 
-    /// The union of all actors' bits in a block.
+    /// Merges all actors' bits into `blocks`, the first of which has the index `first_index`.
+    fn read_blocks(&self, key: &KeyView, first_index: usize, blocks: &mut [Block]) {
+        let (first_id, end_id) =
+            (self.block_id(first_index, 0), self.block_id(first_index + blocks.len(), 0));
+        for part in key.scan(KIND, key.index_of(first_id)..usize::MAX).take_while(|part| part.id < end_id) {
+            let position = usize::try_from(part.id.halves().0 - first_id.halves().0).ok();
+            let block = position.and_then(|position| blocks.get_mut(position));
+            merge_block(block.expect("the ID is in the range of the blocks"), part.value());
+        }
+    }
+
     fn block(&self, key: &KeyView, index: usize) -> Block {
-        let (mut block, end_id) = ([0; BLOCK_BYTES], self.block_id(index + 1, 0));
-        let parts = key
-            .scan(KIND, key.index_of(self.block_id(index, 0))..usize::MAX)
-            .take_while(|part| part.id < end_id);
-        parts.for_each(|part| merge_block(&mut block, part.value()));
+        let mut block = [0; BLOCK_BYTES];
+        self.read_blocks(key, index, std::slice::from_mut(&mut block));
         block
     }
 
-    /// The layer's bytes from `offset` on.
-    pub(super) fn read(&self, key: &KeyView, offset: usize) -> impl Iterator<Item = u8> {
-        (offset / BLOCK_BYTES..)
-            .flat_map(|index| self.block(key, index))
-            .skip(offset % BLOCK_BYTES)
-            .take(self.bytes() - offset)
+    /// The layer's bytes from `offset` on, but at most `bytes_max` of them.
+    pub(super) fn read(&self, key: &KeyView, offset: usize, bytes_max: usize) -> Vec<u8> {
+        let skipped_bytes = offset % BLOCK_BYTES;
+        let end = skipped_bytes + bytes_max.min(self.bytes() - offset);
+        let mut blocks = vec![[0; BLOCK_BYTES]; end.div_ceil(BLOCK_BYTES)];
+        self.read_blocks(key, offset / BLOCK_BYTES, &mut blocks);
+        let mut bytes = blocks.into_flattened();
+        bytes.truncate(end);
+        bytes.drain(..skipped_bytes);
+        bytes
     }
 
     /// Sets the bits of `bytes`, starting at the byte `offset`.
@@ -164,6 +178,30 @@ impl Layer {
             let (offset, mask) = (bit / 8, 1 << (bit % 8));
             (self.block(key, offset / BLOCK_BYTES).get(offset % BLOCK_BYTES)? & mask == 0)
                 .then_some((offset, mask))
+        })
+    }
+}
+
+/// Converts the bits of a layer to elements, a piece at a time.
+pub(crate) struct LayerBuilder {
+    layer: Layer,
+    block_count: usize,
+}
+
+impl LayerBuilder {
+    /// Returns `None` if the parameters are invalid.
+    pub(crate) fn new(shape: BloomLayer, expansion: u32) -> Option<LayerBuilder> {
+        let layer = Layer::new(shape, expansion);
+        layer.is_valid().then_some(LayerBuilder { layer, block_count: 0 })
+    }
+
+    /// The elements for the next `bits`. All earlier calls must have passed whole blocks.
+    pub(crate) fn add(&mut self, bits: &[u8]) -> impl Iterator<Item = Element> {
+        bits.chunks(BLOCK_BYTES).filter_map(|bytes| {
+            let (id, mut block) = (self.layer.block_id(self.block_count, 0), [0; BLOCK_BYTES]);
+            self.block_count += 1;
+            block.split_at_mut(bytes.len()).0.copy_from_slice(bytes);
+            (block != [0; BLOCK_BYTES]).then(|| Element::new(id, Version::ZERO, b"", &encode_block(&block)))
         })
     }
 }
@@ -283,13 +321,21 @@ impl Filter {
         Ok(true)
     }
 
-    /// The filter in Redis's form. The bits are included only if there is a `key`.
-    pub(crate) fn to_rdb(&self, key: Option<&KeyView>) -> BloomFilter {
-        let layers = self
-            .layers
-            .iter()
-            .map(|layer| (layer.shape, key.map(|key| layer.read(key, 0).collect()).unwrap_or_default()));
+    /// The filter in Redis's form, without its bits.
+    pub(super) fn to_rdb(&self) -> BloomFilter {
+        let layers = self.layers.iter().map(|layer| (layer.shape, Vec::new()));
         BloomFilter { expansion: self.expansion(), layers: layers.collect() }
+    }
+
+    /// The parts of the `DUMP` payload of the filter in `key`, which the iterator reads as it advances.
+    pub(crate) fn parts(key: KeyView) -> impl Iterator<Item = BloomPart> {
+        std::iter::once(key).flat_map(|key| {
+            let filter = Filter::read(&key);
+            filter.to_rdb().parts(move |index| {
+                let (layer, key) = (*filter.layers.get(index).expect("the layers are the same"), key.clone());
+                (0..layer.bytes()).step_by(PART_BYTES).map(move |offset| layer.read(&key, offset, PART_BYTES))
+            })
+        })
     }
 
     /// Checks the parameters of a filter from a client.
@@ -298,19 +344,11 @@ impl Filter {
         filter.layers.iter().try_for_each(|(shape, _)| checked.push(Layer::new(*shape, filter.expansion)))
     }
 
-    /// The inverse of [`Filter::to_rdb`].
-    pub(crate) fn elements_of(filter: BloomFilter) -> impl Iterator<Item = Element> {
-        filter.layers.into_iter().flat_map(move |(shape, mut bits)| {
+    /// The header elements of the layers of `filter`. [`LayerBuilder`] converts their bits.
+    pub(crate) fn headers_of(filter: BloomFilter) -> impl Iterator<Item = Element> {
+        filter.layers.into_iter().map(move |(shape, _)| {
             let layer = Layer::new(shape, filter.expansion);
-            bits.resize(bits.len().next_multiple_of(BLOCK_BYTES), 0);
-            let blocks = (0..).map_while(move |index| {
-                Some((layer.block_id(index, 0), encode_block(bits.as_chunks().0.get(index)?)))
-            });
-            let parts =
-                [(element_id(0, layer.tag, 0), layer.encode(shape.item_count))].into_iter().chain(blocks);
-            parts
-                .filter(|(_, value)| !value.is_empty())
-                .map(|(id, value)| Element::new(id, Version::ZERO, b"", &value))
+            Element::new(element_id(0, layer.tag, 0), Version::ZERO, b"", &layer.encode(shape.item_count))
         })
     }
 }

@@ -241,13 +241,12 @@ fn locate(filter: &Filter, iterator: usize) -> Option<(&Layer, usize)> {
 fn scan_dump(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let (filter, iterator) =
         (open_existing(key)?, parse_at_least(0, args.first().ok_or(CommandError::SYNTAX)?, BAD_ITERATOR)?);
-    let (next, chunk) = match locate(&filter, iterator)
-        .map(|(layer, offset)| Vec::from_iter(layer.read(key, offset).take(CHUNK_BYTES)))
-    {
-        Some(chunk) => (iterator + chunk.len(), chunk),
-        None if iterator == 0 => (1, filter.to_rdb(None).header()),
-        None => (0, Vec::new()),
-    };
+    let (next, chunk) =
+        match locate(&filter, iterator).map(|(layer, offset)| layer.read(key, offset, CHUNK_BYTES)) {
+            Some(chunk) => (iterator + chunk.len(), chunk),
+            None if iterator == 0 => (1, filter.to_rdb().header()),
+            None => (0, Vec::new()),
+        };
     Ok(Reply::Array(vec![Reply::count(next), Reply::Bulk(chunk)]))
 }
 
@@ -259,7 +258,7 @@ fn load_chunk(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         let filter =
             BloomFilter::from_header(chunk).filter(|filter| !filter.layers.is_empty()).ok_or(BAD_DATA)?;
         Filter::check(&filter)?;
-        Filter::elements_of(filter).for_each(|header| key.put_content(header.id, header.content()));
+        Filter::headers_of(filter).for_each(|header| key.put_content(header.id, header.content()));
     } else {
         let filter = open_existing(key)?;
         let start = locate(&filter, end.saturating_sub(chunk.len()))

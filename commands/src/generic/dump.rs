@@ -51,8 +51,6 @@ const BAD_FREQUENCY: CommandError = CommandError::text("ERR Invalid FREQ value, 
 
 /// The type byte with which a `DUMP` payload begins if it holds a string.
 const STRING_TYPE: u8 = 0;
-/// The type byte of JSON documents and Bloom filters, which are decoded as a whole.
-const MODULE_TYPE: u8 = 7;
 /// The memory that a decoded collection may occupy is limited to the size of its payload multiplied by this
 /// factor, plus [`EXPANDED_BYTES_BASE`]. LZF compresses by up to 88 times, and the contents of a listpack count twice.
 const EXPANSION_FACTOR_MAX: usize = 180;
@@ -89,16 +87,13 @@ pub async fn dump_record(
     }
     // A Bloom filter is stored without its empty blocks.
     let key = collection_of(&record, cx);
-    let _filter = Footprint::for_expansion(
-        cx,
-        read_pages(cx, &[], move |_| Ok(2 * Filter::read(&key).bytes())).await?,
-        0,
-    )?;
-    if record.bytes() > cx.spill_space().inline_bytes_max() && may_defer {
+    let filter_bytes = read_pages(cx, &[], move |_| Ok(Filter::read(&key).bytes())).await?;
+    if record.bytes().max(filter_bytes) > cx.spill_space().inline_bytes_max() && may_defer {
         return Ok(
             long_dump_reply(collection_of(&record, cx)).map_or(Reply::Null, |reply| cx.defer_reply(reply))
         );
     }
+    let _filter = Footprint::for_expansion(cx, 2 * filter_bytes, 0)?;
     let (_copy, collection) = (Footprint::for_paged_copy(cx, &record)?, collection_of(&record, cx));
     read_pages(cx, &[], move |_| Ok(to_payload(&collection).map_or(Reply::Null, Reply::Bulk))).await
 }
@@ -207,7 +202,7 @@ async fn parse(
 pub fn is_spillable_argument(earlier: Args<'_>, start: &[u8]) -> bool {
     earlier.len() == 3
         && ["restore", "restore-asking"].iter().any(|name| is_keyword(earlier.arg(0), name))
-        && start.first().is_some_and(|code| ![STRING_TYPE, MODULE_TYPE].contains(code))
+        && gyre_rdb::is_restored_in_parts(start)
 }
 
 fn spilled_bytes(args: &OwnedArgs) -> usize {
