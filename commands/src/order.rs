@@ -11,18 +11,15 @@ pub(crate) fn is_small(elements: &Elements, kind: ElementKind) -> bool {
     elements.len(kind) <= ORDERED_LEN_MAX && elements.live_bytes() <= ORDERED_BYTES_MAX
 }
 
-/// The elements of `kind`, in Redis's order if they are few.
-pub(crate) fn scan(elements: &Elements, kind: ElementKind) -> ElementScan {
-    let mut sorted = match kind {
-        ElementKind::SortedSet => return elements.scan_by_score(0..usize::MAX),
-        ElementKind::Hash | ElementKind::Set if is_small(elements, kind) => {
-            Vec::with_capacity(elements.len(kind))
-        }
-        _ => return elements.scan(kind, 0..usize::MAX),
-    };
-    sorted.extend(elements.iter(kind, 0).cloned());
+/// The elements of a small hash or set in Redis's order; `None` for any other collection.
+pub(crate) fn sorted_if_small(elements: &Elements, kind: ElementKind) -> Option<Vec<&Element>> {
+    if !matches!(kind, ElementKind::Hash | ElementKind::Set) || !is_small(elements, kind) {
+        return None;
+    }
+    let mut sorted = Vec::with_capacity(elements.len(kind));
+    sorted.extend(elements.iter(kind, 0));
     if kind == ElementKind::Hash {
-        sorted.sort_by_cached_key(Element::insertion_order);
+        sorted.sort_by_cached_key(|field| field.insertion_order());
     } else if sorted.iter().all(|member| parse_integer(member.name()).is_some()) {
         sorted.sort_by_cached_key(|member| parse_integer(member.name()));
     } else {
@@ -31,7 +28,16 @@ pub(crate) fn scan(elements: &Elements, kind: ElementKind) -> ElementScan {
             one.version.hlc.cmp(&other.version.hlc).then_with(|| one.name().cmp(other.name()))
         });
     }
-    sorted.into()
+    Some(sorted)
+}
+
+/// The elements of `kind`, in Redis's order if they are few.
+pub(crate) fn scan(elements: &Elements, kind: ElementKind) -> ElementScan {
+    match sorted_if_small(elements, kind) {
+        Some(sorted) => Vec::from_iter(sorted.into_iter().cloned()).into(),
+        None if kind == ElementKind::SortedSet => elements.scan_by_score(0..usize::MAX),
+        None => elements.scan(kind, 0..usize::MAX),
+    }
 }
 
 /// The elements for a copy of a collection, in the order of their IDs. A small hash is renumbered, because all fields

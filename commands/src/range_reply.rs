@@ -4,6 +4,7 @@
 //! The range of a paged collection can be larger than memory. Such a *long reply* is produced in pieces, from a
 //! snapshot, as fast as the client reads it.
 
+use std::borrow::Borrow;
 use std::collections::VecDeque;
 use std::iter::Take;
 use std::ops::Range;
@@ -165,13 +166,15 @@ pub(crate) enum RangeFormat {
 
 impl RangeFormat {
     /// The reply that lists `elements`.
-    pub(crate) fn reply(self, elements: impl Iterator<Item = Element>) -> Reply {
+    pub(crate) fn reply<E: Borrow<Element>>(self, elements: impl Iterator<Item = E>) -> Reply {
         let pair = |value: fn(&Element) -> Reply| {
-            move |element: Element| (Reply::bulk(element.name()), value(&element))
+            move |element: E| (Reply::bulk(element.borrow().name()), value(element.borrow()))
         };
         match self {
-            RangeFormat::Array(item) => Reply::Array(elements.map(|element| item(&element)).collect()),
-            RangeFormat::Set(item) => Reply::Set(elements.map(|element| item(&element)).collect()),
+            RangeFormat::Array(item) => {
+                Reply::Array(elements.map(|element| item(element.borrow())).collect())
+            }
+            RangeFormat::Set(item) => Reply::Set(elements.map(|element| item(element.borrow())).collect()),
             RangeFormat::Map(value) => Reply::Map(elements.map(pair(value)).collect()),
             RangeFormat::Pairs(value) => Reply::Pairs(elements.map(pair(value)).collect()),
         }

@@ -99,7 +99,7 @@ fn scard(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
 /// `SMEMBERS key`.
 fn smembers(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
     key.check_kind(KIND)?;
-    key.reply_with(key.scan_visible(KIND), RangeFormat::Set(name_reply))
+    key.list_visible(KIND, RangeFormat::Set(name_reply))
 }
 
 /// `member` as a reply. A set member's string is stored as the name of its element.

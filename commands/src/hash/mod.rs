@@ -15,7 +15,7 @@ use crate::key_view::KeyView;
 use crate::limits::check_repetitions;
 use crate::order;
 use crate::random::sample_reply;
-use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
+use crate::range_reply::RangeFormat;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -227,12 +227,7 @@ fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> CommandResult {
 
 fn list(key: &mut KeyView, format: RangeFormat) -> CommandResult {
     key.check_kind(KIND)?;
-    key.compute_reply(|key| {
-        Ok(QueryReply::of(
-            RangeReply::new(key.scan_visible(KIND), format),
-            key.defers_long_reply && key.is_paged(),
-        ))
-    })
+    key.list_visible(KIND, format)
 }
 
 fn name_reply(field: &Element) -> Reply {

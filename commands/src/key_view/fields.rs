@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use gyre_storage::{BulkChange, Element, ElementId, ElementKind, ElementScan, FieldAttributes, UnixMillis};
 
 use super::{KeyView, UNCOMMITTED};
-use crate::error::CommandError;
+use crate::error::{CommandError, CommandResult};
 use crate::order::{self, ORDERED_LEN_MAX};
+use crate::range_reply::{QueryReply, RangeFormat, RangeReply};
 
 const KIND: ElementKind = ElementKind::Hash;
 
@@ -109,6 +110,22 @@ impl KeyView {
     /// Whether a scan may encounter expired fields.
     pub(crate) fn has_expiring_fields(&self) -> bool {
         self.elements.original().has_expiring_fields()
+    }
+
+    /// The reply that lists [`KeyView::scan_visible`]. For a small collection in memory, it copies no element.
+    pub(crate) fn list_visible(&mut self, kind: ElementKind, format: RangeFormat) -> CommandResult {
+        if !self.is_paged()
+            && let Some(mut sorted) = order::sorted_if_small(self.elements(), kind)
+        {
+            if self.has_expiring_fields() {
+                sorted.retain(|field| !field.is_expired(self.now()));
+            }
+            return Ok(format.reply(sorted.into_iter()));
+        }
+        self.compute_reply(|key| {
+            let reply = RangeReply::new(key.scan_visible(kind), format);
+            Ok(QueryReply::of(reply, key.defers_long_reply && key.is_paged()))
+        })
     }
 
     /// The elements of a hash or a set as clients see them: without expired fields, and in Redis's [order].

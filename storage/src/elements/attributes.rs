@@ -39,26 +39,41 @@ impl FieldAttributes {
         }
     }
 
-    /// Splits `content` into the attributes and the rest; `None` if it is malformed.
+    /// The attributes in an element's `content`; `None` if it is malformed.
     #[inline]
-    pub(super) fn split(content: &[u8]) -> Option<(FieldAttributes, &[u8])> {
-        let content = split_counter(content).map_or(content, |(_, rest)| rest);
-        let Some(rest) = content.strip_prefix(&MARKER) else {
-            return Some((FieldAttributes::default(), content));
-        };
-        let (header, mut rest) =
-            rest.split_first_chunk().map(|(header, rest)| (u16::from_le_bytes(*header), rest))?;
-        let mut number = || rest.split_off(..8)?.try_into().ok().map(u64::from_le_bytes);
-        let created_at = if header & HAS_CREATION_TIME == 0 { None } else { Some(Hlc(number()?)) };
-        let expiry = if header & HAS_EXPIRY == 0 { None } else { Some(UnixMillis(number()?)) };
-        Some((FieldAttributes { created_at, position: header >> POSITION_SHIFT, expiry }, rest))
+    pub(super) fn decode(content: &[u8]) -> Option<FieldAttributes> {
+        let (header, mut times, _) = split_attributes(content)?;
+        let mut time_if =
+            |flag| (header & flag != 0).then(|| times.split_off_first().copied())?.map(u64::from_le_bytes);
+        let created_at = time_if(HAS_CREATION_TIME).map(Hlc);
+        Some(FieldAttributes {
+            created_at,
+            position: header >> POSITION_SHIFT,
+            expiry: time_if(HAS_EXPIRY).map(UnixMillis),
+        })
     }
 
     /// The expiry time in an element's `content`.
     #[inline]
     pub(crate) fn expiry_in(content: &[u8]) -> Option<UnixMillis> {
-        FieldAttributes::split(content)?.0.expiry
+        let (_, times, _) = split_attributes(content).filter(|(header, ..)| header & HAS_EXPIRY != 0)?;
+        times.last().map(|time| UnixMillis(u64::from_le_bytes(*time)))
     }
+}
+
+/// The header of the attributes, their times, and the name and value.
+type SplitContent<'a> = (u16, &'a [[u8; 8]], &'a [u8]);
+
+/// Splits `content` without decoding the attributes, which most callers skip. Returns `None` if it is malformed.
+#[inline]
+pub(super) fn split_attributes(content: &[u8]) -> Option<SplitContent<'_>> {
+    let content = split_counter(content).map_or(content, |(_, rest)| rest);
+    let Some(rest) = content.strip_prefix(&MARKER) else { return Some((0, &[], content)) };
+    let (header, rest) =
+        rest.split_first_chunk().map(|(header, rest)| (u16::from_le_bytes(*header), rest))?;
+    let time_count = usize::from(header & HAS_CREATION_TIME != 0) + usize::from(header & HAS_EXPIRY != 0);
+    let (times, rest) = rest.split_at_checked(time_count * size_of::<u64>())?;
+    Some((header, times.as_chunks().0, rest))
 }
 
 /// Splits `content` into the state of its counter and the rest, if it has one.

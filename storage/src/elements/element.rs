@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::ElementId;
-use super::attributes::FieldAttributes;
+use super::attributes::{FieldAttributes, split_attributes};
 use super::sequence::{Item, Key, Sequence};
 use super::small_bytes::SmallBytes;
 use crate::varint;
@@ -64,7 +64,7 @@ impl Element {
     /// The attributes of a hash field. Other elements have the default.
     #[inline]
     pub fn attributes(&self) -> FieldAttributes {
-        FieldAttributes::split(&self.content).unwrap_or_default().0
+        FieldAttributes::decode(&self.content).unwrap_or_default()
     }
 
     /// The sort key that lists the fields of a small hash in the order in which they were added.
@@ -76,7 +76,7 @@ impl Element {
 
     /// Whether this is a hash field that has expired by `now`.
     pub fn is_expired(&self, now: UnixMillis) -> bool {
-        self.attributes().expiry.is_some_and(|at| at <= now)
+        FieldAttributes::expiry_in(&self.content).is_some_and(|at| at <= now)
     }
 
     /// The encoded form that [`Element::from_row`] accepts.
@@ -149,7 +149,10 @@ pub(super) fn split_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 fn split_any_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (name_len, name_and_value) = varint::take(FieldAttributes::split(content)?.1)?;
+    let (name_len, name_and_value) = match split_attributes(content)?.2 {
+        [name_len @ ..0x80, rest @ ..] => (u64::from(*name_len), rest),
+        rest => varint::take(rest)?,
+    };
     name_and_value.split_at_checked(usize::try_from(name_len).ok()?)
 }
 
