@@ -11,6 +11,7 @@ mod bulk;
 mod expiry;
 mod remote;
 mod revalidation;
+mod spill;
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -31,6 +32,7 @@ use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
 use expiry::ValidityInterval;
+use spill::ReadSpiller;
 
 pub(crate) use remote::serve_remote_key;
 pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary};
@@ -39,7 +41,10 @@ pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary};
 const TIME_SLICE: Duration = Duration::from_millis(5);
 /// Within a command, an attempt checks whether its time slice has ended once per this many key accesses.
 const ACCESSES_PER_CLOCK_CHECK: usize = 16;
-/// The maximum number of reads that an attempt has in flight.
+/// An attempt has one read in flight for this many bytes of the spill buffer, within the following limits. Each read may
+/// return a collection, which stays in memory until it is spilled.
+const BUFFER_BYTES_PER_READ: usize = 32 << 10;
+const READS_IN_FLIGHT_MIN: usize = 32;
 const READS_IN_FLIGHT_MAX: usize = 128;
 /// The read set reserves space for at most this many keys before they are charged to the memory budget.
 const RESERVED_KEYS_MAX: usize = 1_024;
@@ -152,6 +157,7 @@ pub struct Attempt<S> {
     /// Whether the attempt has taken a step whose cost follows the size of a large collection.
     pub(crate) is_large: Cell<bool>,
     long_steps: RefCell<Vec<Duration>>,
+    spiller: ReadSpiller,
 }
 
 impl<S: Default> Attempt<S> {
@@ -171,6 +177,7 @@ impl<S: Default> Attempt<S> {
             consistent_key_count: Cell::new(0),
             is_large: Cell::new(false),
             long_steps: RefCell::default(),
+            spiller: ReadSpiller::default(),
         }
     }
 
@@ -341,9 +348,9 @@ impl<S: Default> Attempt<S> {
         if !missing_keys.is_empty() {
             let mut distinct_keys = HashSet::new();
             missing_keys.retain(|key| distinct_keys.insert(*key));
-            stream::iter(missing_keys)
-                .for_each_concurrent(READS_IN_FLIGHT_MAX, |key| self.fetch(host, key))
-                .await;
+            let window = (host.store().spill_space().buffer_bytes() / BUFFER_BYTES_PER_READ)
+                .clamp(READS_IN_FLIGHT_MIN, READS_IN_FLIGHT_MAX);
+            stream::iter(missing_keys).for_each_concurrent(window, |key| self.fetch(host, key)).await;
         }
     }
 
@@ -404,8 +411,12 @@ impl<S: Default> Attempt<S> {
             // If the repair fails, the next attempt repeats it.
             host.repair_replicas(key).await;
         }
+        let was_cached = is_local && host.store().is_cached(key);
         match host.read_replicas(key, self.level()).await {
-            Outcome::Record(record) => self.add_to_read_set(host, key, record),
+            Outcome::Record(record) if was_cached => self.add_to_read_set(host, key, record),
+            Outcome::Record(record) => {
+                self.add_to_read_set(host, key, self.spiller.admit(host, record).await);
+            }
             Outcome::Failed(Failure::LargeCollection) if !is_local && self.may_move => {
                 self.interrupt(Interruption::RemoteCollection(KeyBuf::of(key)));
             }

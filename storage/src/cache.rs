@@ -193,6 +193,13 @@ impl RowCache {
         })
     }
 
+    /// Whether `key` is cached. Unlike [`RowCache::get`], affects neither eviction nor the statistics.
+    pub(crate) fn contains(&self, key: KeyRef<'_>) -> bool {
+        let hash = key.hash64();
+        let stripe = self.stripes[GroupLocation::of(hash).stripe].lock();
+        stripe.table.find(hash, |entry| entry.has_key(key)).is_some()
+    }
+
     /// Prefetches the entries of up to [`PREFETCH_KEYS_MAX`] key hashes into the CPU cache. An ordinary
     /// lookup waits for three consecutive CPU cache misses. Here, the misses of different keys overlap. All
     /// locks are taken before the first lookup, because a CPU does not read ahead across a lock acquisition.

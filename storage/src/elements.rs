@@ -56,6 +56,7 @@ pub use pending_index::{PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, Pen
 pub use scan::ElementScan;
 pub(crate) use sequence::NODE_ENTRIES_MAX;
 use sequence::Sequence;
+pub use spilled_pages::SharedSpillFile;
 pub use spool::Sorter;
 pub use stream_trim::{ObservedWrites, RANK_SHIFT, SHARED_RANK, StreamTrim, WriteOrigin};
 use watermarks::TrimWatermark;

@@ -51,8 +51,8 @@ pub use elements::{
     BucketDiff, BucketDigests, CHUNK_BYTES, ChunkGeneration, ChunkedString, DIGEST_BUCKETS_MAX, DeltaCursor,
     Element, ElementId, ElementKind, ElementScan, Elements, FieldAttributes, Increment, LIST_MIDDLE,
     ListSide, ObservedWrites, PENDING_MS_BITS, PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList,
-    PendingListId, RANK_SHIFT, SHARED_RANK, ScoreIndex, Sorter, StreamTrim, WriteOrigin, encode_score,
-    outer_position, with_cached_pages, with_page_reads, with_scan_limit,
+    PendingListId, RANK_SHIFT, SHARED_RANK, ScoreIndex, SharedSpillFile, Sorter, StreamTrim, WriteOrigin,
+    encode_score, outer_position, with_cached_pages, with_page_reads, with_scan_limit,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;

@@ -500,6 +500,35 @@ fn a_transaction_on_many_medium_collections_does_not_hold_them_in_memory() {
     assert_bounded_memory(&cluster);
 }
 
+/// The collections are too small for the store to page them. One of the four nodes is not a replica of each.
+#[test]
+fn a_transaction_on_many_unpaged_collections_does_not_hold_them_in_memory() {
+    const KEY_COUNT: usize = 1_200;
+    const LEN: usize = 100;
+    for node_count in [1, 4] {
+        let cluster = Cluster::start_with(node_count, &MEMORY_FLAGS);
+        let mut client = cluster.client(0);
+        for key in 0..KEY_COUNT {
+            fill(&mut client, &format!("ZADD z{key}"), 0..LEN, |rank| {
+                format!("{rank} {}", value(key + rank))
+            });
+        }
+        let keys = Vec::from_iter((0..KEY_COUNT).map(|key| format!("z{key}"))).join(" ");
+        assert_eq!(client.run(&format!("EXISTS {keys}")).integer().try_into(), Ok(KEY_COUNT));
+        let union_len = client.run(&format!("ZUNIONSTORE union {KEY_COUNT} {keys}")).integer();
+        assert_eq!(union_len.try_into(), Ok(KEY_COUNT + LEN - 1));
+        client.run("MULTI");
+        for command in ["ZADD z# 1000 last", "ZRANGE z# -2 -1"] {
+            client
+                .pipeline(&Vec::from_iter((0..KEY_COUNT).map(|key| command.replace('#', &key.to_string()))));
+        }
+        for (key, reply) in client.run("EXEC").array().into_iter().skip(KEY_COUNT).enumerate() {
+            assert_eq!(reply.array(), [Reply::bulk(&value(key + LEN - 1)), Reply::bulk("last")]);
+        }
+        assert_bounded_memory(&cluster);
+    }
+}
+
 #[test]
 fn many_concurrent_long_replies_use_bounded_memory() {
     const LEN: usize = 1_500;

@@ -236,6 +236,9 @@ pub(crate) trait PagedTree {
     /// Makes `source` the tree's page source, if it has none. Releases the pinned pages.
     fn attach(&mut self, source: &Arc<dyn PageSource>);
 
+    /// Rebuilds the tree in memory, from nodes that are about as small as `limits` says.
+    fn repack(&mut self, limits: NodeLimits);
+
     /// Writes all resident nodes but the root to `sink`, and adds them to `written`. Appends the encoded root to
     /// `out`, and the pages that the root refers to to `top_pages`.
     fn write_back(
@@ -267,6 +270,10 @@ impl<T: Item> PagedTree for Sequence<T> {
         let resident_bytes = || self.root.as_deref().map_or(0, write_back::resident_bytes);
         let new_paging = || Box::new(Paging::new(Arc::clone(source), false, resident_bytes()));
         self.paging.get_or_insert_with(new_paging).release_pins();
+    }
+
+    fn repack(&mut self, limits: NodeLimits) {
+        *self = Sequence::from_sorted(self.scan(0..usize::MAX), limits);
     }
 
     fn write_back(
@@ -307,17 +314,32 @@ fn child_at<'a, T: Item>(
     })
 }
 
+/// The size at which a node is full while a tree is built.
+#[derive(Clone, Copy)]
+pub(crate) struct NodeLimits {
+    /// At least 2.
+    pub(super) entries_max: usize,
+    pub(super) leaf_heap_bytes_max: usize,
+}
+
 impl<T: Item> FromIterator<T> for Sequence<T> {
     /// Builds a sequence from items that are already sorted. This is much faster than inserting them one by
     /// one.
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Sequence<T> {
-        let (mut items, mut level) = (items.into_iter().peekable(), Vec::new());
+        let limits = NodeLimits { entries_max: NODE_ENTRIES_MAX, leaf_heap_bytes_max: LEAF_HEAP_BYTES_MAX };
+        Sequence::from_sorted(items.into_iter(), limits)
+    }
+}
+
+impl<T: Item> Sequence<T> {
+    fn from_sorted(items: impl Iterator<Item = T>, limits: NodeLimits) -> Sequence<T> {
+        let NodeLimits { entries_max, leaf_heap_bytes_max } = limits;
+        let (mut items, mut level) = (items.peekable(), Vec::new());
         let mut previous_leaf = None;
         while items.peek().is_some() {
-            let (mut leaf, mut heap_bytes) =
-                (Vec::with_capacity(items.size_hint().0.min(NODE_ENTRIES_MAX)), 0);
+            let (mut leaf, mut heap_bytes) = (Vec::with_capacity(items.size_hint().0.min(entries_max)), 0);
             while let Some(item) =
-                items.next_if(|_| leaf.len() < NODE_ENTRIES_MAX && heap_bytes < LEAF_HEAP_BYTES_MAX)
+                items.next_if(|_| leaf.len() < entries_max && heap_bytes < leaf_heap_bytes_max)
             {
                 heap_bytes += item.heap_bytes();
                 leaf.push(item);
@@ -329,7 +351,7 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
             let mut children = level.into_iter().peekable();
             level = Vec::new();
             while children.peek().is_some() {
-                let branch = Node::Branch(children.by_ref().take(NODE_ENTRIES_MAX).collect());
+                let branch = Node::Branch(children.by_ref().take(entries_max).collect());
                 level.extend(Child::from_node(Arc::new(branch), None));
             }
         }

@@ -1,12 +1,13 @@
-//! Moves the modified nodes of a tree to a [spill file](crate::spill). A transaction can thus modify its private copy
-//! of a collection in bounded memory.
+//! Moves the resident nodes of a tree to a [spill file](crate::spill). A transaction can thus hold and modify its
+//! private copies of collections in bounded memory.
 
 use std::sync::Arc;
 
 use quick_cache::sync::Cache;
 
+use super::Elements;
 use super::page::{Page, PageId, PageSink, PageSource};
-use super::sequence::{NODE_ENTRIES_MAX, PagedTree, WrittenNodes};
+use super::sequence::{NODE_ENTRIES_MAX, NodeLimits, PagedTree, WrittenNodes};
 use crate::error::StorageError;
 use crate::spill::{SpillFile, SpillSpace};
 use crate::wire::Malformed;
@@ -14,6 +15,9 @@ use crate::wire::Malformed;
 /// The number of a spilled page is this plus its offset, and so exceeds the numbers of the pages that it refers to.
 const FIRST_PAGE_NUMBER: u64 = 1 << 62;
 const CACHED_BRANCHES_MAX: usize = 64;
+/// The nodes in a [`SharedSpillFile`] are small, because a transaction keeps one path of each tree in memory when it
+/// merges or modifies its collections.
+const SHARED_NODE_LIMITS: NodeLimits = NodeLimits { entries_max: 12, leaf_heap_bytes_max: 1 << 10 };
 
 #[derive(Debug)]
 struct SpilledPages {
@@ -24,6 +28,17 @@ struct SpilledPages {
 }
 
 impl SpilledPages {
+    fn create(
+        space: &SpillSpace,
+        base: Option<Arc<dyn PageSource>>,
+    ) -> Result<Arc<dyn PageSource>, StorageError> {
+        Ok(Arc::new(SpilledPages {
+            file: space.create_file()?,
+            base,
+            branches: Cache::new(CACHED_BRANCHES_MAX),
+        }))
+    }
+
     fn base_for(&self, id: PageId) -> Option<&Arc<dyn PageSource>> {
         self.base.as_ref().filter(|_| id.number() < FIRST_PAGE_NUMBER)
     }
@@ -67,17 +82,43 @@ impl PageSink for &SpillFile {
 
 /// Frees all resident nodes of `tree` but the root.
 pub(super) fn spill(tree: &mut dyn PagedTree, space: &SpillSpace) -> Result<(), StorageError> {
-    let source: Arc<dyn PageSource> = match tree.source().cloned() {
+    let source = match tree.source().cloned() {
         Some(source) if source.spill_sink().is_some() => source,
-        base => Arc::new(SpilledPages {
-            file: space.create_file()?,
-            base,
-            branches: Cache::new(CACHED_BRANCHES_MAX),
-        }),
+        base => SpilledPages::create(space, base)?,
     };
+    spill_to(tree, &source)
+}
+
+/// `source` must be a spill file that provides all pages of `tree`.
+fn spill_to(tree: &mut dyn PagedTree, source: &Arc<dyn PageSource>) -> Result<(), StorageError> {
     let (mut sink, mut written) =
         (source.spill_sink().expect("the source is a spill file"), WrittenNodes::default());
     tree.write_back(&mut *sink, &mut written, &mut Vec::new(), &mut Vec::new())?;
-    tree.release(&written, &source);
+    tree.release(&written, source);
     Ok(())
+}
+
+/// One spill file that holds the pages of any number of collections. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct SharedSpillFile(Arc<dyn PageSource>);
+
+impl SharedSpillFile {
+    /// Creates an empty file, which exists until this value and all records that use it are dropped.
+    ///
+    /// # Errors
+    /// If too many spill files are open, or the file system fails.
+    pub fn create(space: &SpillSpace) -> Result<SharedSpillFile, StorageError> {
+        SpilledPages::create(space, None).map(SharedSpillFile)
+    }
+
+    /// A paged copy of `elements`, which must not be paged.
+    pub(crate) fn spill(&self, elements: &Elements) -> Result<Elements, StorageError> {
+        assert!(!elements.is_paged(), "the file cannot provide the pages of another source");
+        let mut copy = elements.clone();
+        for tree in copy.trees_mut() {
+            tree.repack(SHARED_NODE_LIMITS);
+            spill_to(tree, &self.0)?;
+        }
+        Ok(copy)
+    }
 }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::Record;
-use crate::elements::{DeltaCursor, ELEMENT_OVERHEAD_BYTES, Elements, with_page_reads};
+use crate::elements::{DeltaCursor, ELEMENT_OVERHEAD_BYTES, Elements, SharedSpillFile, with_page_reads};
 use crate::error::StorageError;
 use crate::version::Hlc;
 
@@ -70,6 +70,25 @@ impl Record {
     /// An estimate of the memory in the pages that were modified, in this record or before it was read.
     pub fn modified_page_bytes(&self) -> usize {
         self.elements().map_or(0, Elements::resident_bytes)
+    }
+
+    /// The size of the elements that [`Record::spill`] can move out of memory, in bytes.
+    pub fn spillable_bytes(&self) -> usize {
+        self.spillable_elements().map_or(0, Elements::bytes)
+    }
+
+    fn spillable_elements(&self) -> Option<&Elements> {
+        self.elements()
+            .filter(|elements| !elements.is_paged() && elements.is_divisible() && !elements.is_summary())
+    }
+
+    /// An equal record whose elements are paged from `file`. May block.
+    ///
+    /// # Errors
+    /// If the disk is full or fails.
+    pub fn spill(&self, file: &SharedSpillFile) -> Result<Record, StorageError> {
+        let Some(elements) = self.spillable_elements() else { return Ok(self.clone()) };
+        Ok(self.clone().with_elements(file.spill(elements)?))
     }
 
     /// An equal record that is not paged. Reads all pages.

@@ -23,6 +23,11 @@ impl Store {
         self.read_tier(key, Tier::Memory, IncludeStrings::All)
     }
 
+    /// Whether `key` is in the row cache, so that a read takes constant time and shares the cache's memory.
+    pub fn is_cached(&self, key: KeyRef<'_>) -> bool {
+        self.cache.contains(key)
+    }
+
     /// Like [`Store::try_read`], but omits a long string's value. For callers that need only the versions.
     pub fn try_read_versions(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         self.read_tier(key, Tier::Memory, IncludeStrings::Short)
