@@ -140,6 +140,8 @@ def measure_cluster(options, cleanup):
     report_repair("repair after 3% of the keys were written", cluster)
     cluster.processes[2].stop()
     load(cluster.ports[0], min(key_count, 1_000_000))
+    # The target applies to an idle cluster, and the loads have left compactions behind.
+    measure.wait_until_idle([node.child.pid for node in cluster.processes[:2]])
     hint_count = sum(map(pending_hints, cluster.addresses[:2]))
     restart(cluster, 2, signal.SIGTERM)
     started = time.monotonic()
