@@ -227,7 +227,7 @@ fn read_repair_copies_many_long_strings_at_once_in_bounded_memory() {
         for (key, mut client) in keys.map(|key| (key, cluster.client(2))) {
             let len = Reply::Integer((PART_COUNT * PART.len()).try_into().unwrap());
             scope.spawn(move || {
-                eventually_equals("a quorum agrees", &len, || client.run(&format!("STRLEN {key}")))
+                eventually_equals("a quorum agrees", &len, || client.run(&format!("STRLEN {key}")));
             });
         }
     });
