@@ -39,6 +39,7 @@ mod opacity;
 mod operator;
 mod outages;
 mod paged;
+mod paged_payloads;
 mod paged_streams;
 mod pipelines;
 mod pubsub;
