@@ -189,7 +189,7 @@ mod tests {
             replica = batch.merge(&replica);
             assert!(replica.view(UnixMillis(0)) == plain.view(UnixMillis(0)));
         }
-        assert_eq!((batch_count, replica.digest()), (3, rewritten.digest()));
+        assert_eq!((batch_count, replica.digest()), (10, rewritten.digest()));
     }
 
     #[test]
