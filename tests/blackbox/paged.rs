@@ -438,10 +438,12 @@ fn a_transaction_on_many_medium_collections_does_not_hold_them_in_memory() {
 /// The collections are too small for the store to page them. One of the four nodes is not a replica of each.
 #[test]
 fn a_transaction_on_many_unpaged_collections_does_not_hold_them_in_memory() {
-    const KEY_COUNT: usize = 1_200;
-    const LEN: usize = 100;
+    const KEY_COUNT: usize = 2_000;
+    const LEN: usize = 50;
+    // The collections take 100 MB. Small caches separate that from the memory that a node has anyway.
+    let flags = [&MEMORY_FLAGS[..], &["--row-cache-size", "4mb", "--block-cache-size", "2mb"]].concat();
     for node_count in [1, 4] {
-        let cluster = Cluster::start_with(node_count, &MEMORY_FLAGS);
+        let cluster = Cluster::start_with(node_count, &flags);
         let mut client = cluster.client(0);
         for key in 0..KEY_COUNT {
             fill(&mut client, &format!("ZADD z{key}"), 0..LEN, |rank| {
