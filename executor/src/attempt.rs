@@ -156,6 +156,8 @@ pub struct Attempt<S> {
     consistent_key_count: Cell<usize>,
     /// Whether the attempt has taken a step whose cost follows the size of a large collection.
     pub(crate) is_large: Cell<bool>,
+    /// See [`CommitRequest::uncached_bytes`](gyre_cluster::coordinator::CommitRequest::uncached_bytes).
+    pub(crate) uncached_bytes: Cell<usize>,
     long_steps: RefCell<Vec<Duration>>,
     spiller: ReadSpiller,
 }
@@ -176,6 +178,7 @@ impl<S: Default> Attempt<S> {
             access_count: Cell::new(0),
             consistent_key_count: Cell::new(0),
             is_large: Cell::new(false),
+            uncached_bytes: Cell::new(0),
             long_steps: RefCell::default(),
             spiller: ReadSpiller::default(),
         }
@@ -415,6 +418,7 @@ impl<S: Default> Attempt<S> {
         match host.read_replicas(key, self.level()).await {
             Outcome::Record(record) if was_cached => self.add_to_read_set(host, key, record),
             Outcome::Record(record) => {
+                self.uncached_bytes.update(|bytes| bytes + record.unpaged_bytes());
                 self.add_to_read_set(host, key, self.spiller.admit(host, record).await);
             }
             Outcome::Failed(Failure::LargeCollection) if !is_local && self.may_move => {

@@ -363,6 +363,7 @@ impl<H: Host> Batch<'_, H> {
                 levels: self.levels,
                 has_fresh_reads: self.read_source != ReadSource::OneReplica,
                 read_point: Some(read_point),
+                uncached_bytes: attempt.uncached_bytes.get(),
                 retry_id,
                 has_conflicted: self.batching == Batching::Contended,
                 lock_timeout,

@@ -274,6 +274,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
             let decision = if *flag { Decision::Commit } else { Decision::Abort };
             let nodes = vec![NodeId(*id), NodeId(*number)];
             let members = optional_number.map(|epoch| TransactionMembers {
+                timeout_extension_ms: 7,
                 acceptors: nodes.clone(),
                 nodes,
                 slot: 7,

@@ -3,6 +3,7 @@
 //! one of the transaction's keys.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use gyre_storage::{Hlc, KeyRef, Record, Slot, SpilledBlocks, UnixMillis, Version};
 
@@ -167,6 +168,15 @@ pub struct TransactionMembers {
     pub(crate) slot: Slot,
     /// The epoch of the ring that was used to choose `acceptors` and `nodes`.
     pub(crate) epoch: u64,
+    /// The extra time that a large transaction gets for each phase of its commit. Every node must know it, because the
+    /// coordinator may propose *commit* that much later.
+    pub(crate) timeout_extension_ms: u32,
+}
+
+impl TransactionMembers {
+    pub(crate) fn timeout_extension(&self) -> Duration {
+        Duration::from_millis(self.timeout_extension_ms.into())
+    }
 }
 
 /// The request that asks one participant to prepare a transaction. Unless the transaction is read-only, the
@@ -178,9 +188,6 @@ pub struct Intent {
     /// wait-die rule, which prevents deadlock: a transaction waits for a key that a younger transaction has
     /// locked, but aborts if an older one has locked the key.
     pub(crate) started_at: Hlc,
-    /// The total size of the keys and rows that the transaction writes, across all nodes. The larger it is,
-    /// the longer the timeouts that participants use for the transaction.
-    pub(crate) total_bytes: u32,
     pub(crate) quorum_mode: QuorumMode,
     /// The nodes that take part in the commit. `None` if the transaction is read-only, in which case the
     /// participant validates the keys but persists nothing.

@@ -8,8 +8,9 @@
 //! [`TransactionRecord`], which is a node's Paxos state for the transaction.
 //!
 //! ```text
-//! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }
-//! members = slot u16 | epoch u64 | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
+//! intent  = id: hlc u64, node u64 | started_at u64 | is_strict u8 | option of members | { part }
+//! members = slot u16 | epoch u64 | timeout_extension_ms u32
+//!           | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
 //! part    = database u8 | validation | key: length varint, bytes
 //!           | read_digest u64 | rows: length varint, bytes | option of bulk
 //! bulk    = first chunk u32 | end of chunks u32 | oldest timestamp u64
@@ -47,7 +48,6 @@ impl Intent {
         let mut out = Vec::with_capacity(TYPICAL_PART_BYTES * (parts.size_hint().0 + 2));
         put_version(&mut out, self.id.0);
         put_u64(&mut out, self.started_at.0);
-        out.extend_from_slice(&self.total_bytes.to_le_bytes());
         out.push(u8::from(self.quorum_mode == QuorumMode::Strict));
         put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
         for part in parts {
@@ -80,7 +80,7 @@ impl Intent {
     pub fn decode(bytes: &[u8]) -> Result<Intent, Malformed> {
         let mut reader = Reader::new(bytes);
         let id = TransactionId(reader.version()?);
-        let (started_at, total_bytes) = (Hlc(reader.u64()?), reader.u32()?);
+        let started_at = Hlc(reader.u64()?);
         let quorum_mode = if reader.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
         let members = reader.option(TransactionMembers::read)?;
         let mut parts = Vec::new();
@@ -113,7 +113,7 @@ impl Intent {
                 expiry,
             });
         }
-        Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
+        Ok(Intent { id, started_at, quorum_mode, members, parts })
     }
 }
 
@@ -121,6 +121,7 @@ impl TransactionMembers {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.slot.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
+        out.extend_from_slice(&self.timeout_extension_ms.to_le_bytes());
         for nodes in [&self.acceptors, &self.nodes] {
             put_count(out, nodes.len());
             nodes.iter().for_each(|node| out.extend_from_slice(&node.0.to_le_bytes()));
@@ -128,13 +129,13 @@ impl TransactionMembers {
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<TransactionMembers, Malformed> {
-        let (slot, epoch) = (reader.u16()?, reader.u64()?);
+        let (slot, epoch, timeout_extension_ms) = (reader.u16()?, reader.u64()?, reader.u32()?);
         let acceptors = reader.list(PREFERENCE_LIST_LEN_MAX, |reader| reader.u64().map(NodeId))?;
         let nodes = reader.list(usize::from(u16::MAX), |reader| reader.u64().map(NodeId))?;
         if slot >= SLOTS || acceptors.is_empty() {
             return Err(Malformed);
         }
-        Ok(TransactionMembers { acceptors, nodes, slot, epoch })
+        Ok(TransactionMembers { acceptors, nodes, slot, epoch, timeout_extension_ms })
     }
 }
 
@@ -272,8 +273,15 @@ mod tests {
 
     fn members() -> impl Strategy<Value = TransactionMembers> {
         let nodes = || prop::collection::vec(any::<u64>().prop_map(NodeId), 1..=PREFERENCE_LIST_LEN_MAX);
-        (nodes(), nodes(), 0..SLOTS, any::<u64>())
-            .prop_map(|(acceptors, nodes, slot, epoch)| TransactionMembers { acceptors, nodes, slot, epoch })
+        (nodes(), nodes(), 0..SLOTS, any::<(u64, u32)>()).prop_map(
+            |(acceptors, nodes, slot, (epoch, timeout_extension_ms))| TransactionMembers {
+                acceptors,
+                nodes,
+                slot,
+                epoch,
+                timeout_extension_ms,
+            },
+        )
     }
 
     proptest! {
@@ -285,7 +293,7 @@ mod tests {
             corruption in any::<(prop::sample::Index, u8)>(),
         ) {
             let id = TransactionId(Version { hlc: Hlc(7), node: 3 });
-            let intent = Intent { id, started_at: Hlc(5), total_bytes: 9, quorum_mode: QuorumMode::Strict, members, parts };
+            let intent = Intent { id, started_at: Hlc(5), quorum_mode: QuorumMode::Strict, members, parts };
             let mut bytes = intent.encode();
             prop_assert_eq!(Intent::decode(&bytes), Ok(intent));
             let _ = Intent::decode(&bytes[..truncate_at.index(bytes.len())]);

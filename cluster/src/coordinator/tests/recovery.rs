@@ -18,7 +18,7 @@ use crate::outcome::{Failure, Outcome};
 use crate::rmw::Rmw;
 use crate::tombstone_gc::retention::NodeAndActor;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
-use crate::transaction::{Intent, TransactionId};
+use crate::transaction::{Intent, TransactionId, TransactionMembers};
 
 /// The ballot that this node uses in its first attempt to recover a transaction.
 const FIRST_BALLOT: Ballot = Ballot { round: 1, node: 1 };
@@ -118,12 +118,26 @@ fn a_participant_recovers_a_transaction_as_soon_as_its_coordinator_dies() {
 /// cluster.
 #[test]
 fn a_decision_to_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_propose_to_commit() {
-    let (mut harness, mut members) = (Harness::new(), members());
+    assert_abort_is_kept(members(), 10_000);
+}
+
+#[test]
+fn a_decision_to_abort_is_kept_longer_if_the_transaction_has_extended_timeouts() {
+    assert_abort_is_kept(large_members(), 70_000);
+}
+
+/// The members of a transaction that writes 100 MB.
+fn large_members() -> TransactionMembers {
+    TransactionMembers { timeout_extension_ms: 20_000, ..members() }
+}
+
+/// Asserts that the abort of a transaction of the unreachable node 9 is still known after `kept_ms`, but not 30 s later.
+fn assert_abort_is_kept(mut members: TransactionMembers, kept_ms: u64) {
+    let mut harness = Harness::new();
     members.nodes.push(NodeId(9));
     let (id, started_at) = (TransactionId(Version { hlc: Hlc(5), node: 9 }), Hlc(5));
     let (members, parts) = (Some(members), vec![part(&harness.key, &Record::ABSENT, true)]);
-    let bytes =
-        Intent { id, started_at, total_bytes: 0, quorum_mode: QuorumMode::Strict, members, parts }.encode();
+    let bytes = Intent { id, started_at, quorum_mode: QuorumMode::Strict, members, parts }.encode();
     harness.receive_from(9, Message::Prepare { request: RequestId(5), bytes: &bytes });
     harness.commit_batch();
     harness.advance_ms(20);
@@ -148,8 +162,9 @@ fn a_decision_to_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_pr
         PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: None },
     );
     [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, abort_request, aborted_reply));
-    harness.advance_ms(10_000);
+    harness.advance_ms(kept_ms);
     harness.commit_batch();
+    assert!(harness.pending_requests(2).is_empty(), "no recovery may end before the coordinator times out");
     assert!(!harness.shell.log.is_empty(), "the decision must stay in the log: node 9 has not learned it");
     harness.advance_ms(30_000);
     [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, abort_request, aborted_reply));
@@ -323,9 +338,8 @@ fn without_fallbacks_both_strict_and_sloppy_reads_fail_if_a_transaction_on_the_k
 fn a_participant_postpones_the_recovery_of_a_large_transaction_even_if_its_own_intent_is_small() {
     let mut harness = Harness::new();
     let (parts, quorum_mode, members) =
-        (vec![part("small", &Record::ABSENT, true)], QuorumMode::Strict, Some(members()));
-    let intent =
-        Intent { id: id(5), started_at: Hlc(5), total_bytes: 100 << 20, quorum_mode, members, parts };
+        (vec![part("small", &Record::ABSENT, true)], QuorumMode::Strict, Some(large_members()));
+    let intent = Intent { id: id(5), started_at: Hlc(5), quorum_mode, members, parts };
     harness.receive_from(2, Message::Prepare { request: RequestId(5), bytes: &intent.encode() });
     harness.commit_batch();
     harness.advance_ms(5_000);

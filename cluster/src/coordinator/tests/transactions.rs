@@ -39,7 +39,7 @@ pub(super) fn id(started_at: u64) -> TransactionId {
 /// The members of a transaction in which nodes 1, 2 and 3 all take part and vote on the outcome.
 pub(super) fn members() -> TransactionMembers {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
-    TransactionMembers { acceptors: nodes.clone(), nodes, slot: 0, epoch: 0 }
+    TransactionMembers { acceptors: nodes.clone(), nodes, slot: 0, epoch: 0, timeout_extension_ms: 0 }
 }
 
 impl Harness {
@@ -87,8 +87,7 @@ impl Harness {
     /// `started_at` also serves as the request ID.
     pub(super) fn receive_prepare(&mut self, started_at: u64, parts: Vec<TransactionPart>) {
         let (id, quorum_mode, members) = (id(started_at), QuorumMode::Strict, Some(members()));
-        let bytes =
-            Intent { id, started_at: Hlc(started_at), total_bytes: 0, quorum_mode, members, parts }.encode();
+        let bytes = Intent { id, started_at: Hlc(started_at), quorum_mode, members, parts }.encode();
         self.receive_from(2, Message::Prepare { request: RequestId(started_at), bytes: &bytes });
     }
 
@@ -399,7 +398,7 @@ fn a_transaction_older_than_the_lock_holder_waits_and_a_younger_one_is_rejected(
     let (id, quorum_mode, members) =
         (TransactionId(Version { hlc: Hlc(6), node: 3 }), QuorumMode::Strict, Some(members()));
     let parts = vec![part("b", &Record::ABSENT, true)];
-    let bytes = Intent { id, started_at: Hlc(6), total_bytes: 0, quorum_mode, members, parts }.encode();
+    let bytes = Intent { id, started_at: Hlc(6), quorum_mode, members, parts }.encode();
     harness.receive_from(3, Message::Prepare { request: RequestId(6), bytes: &bytes });
     assert_eq!(harness.responses()[1..], [Message::Failed { request: RequestId(6), reason: Reason::Busy }]);
     harness.prepare_keys(3, &["a", "c"]);
@@ -464,4 +463,19 @@ fn a_commit_aborts_at_its_lock_timeout_and_releases_a_lock_that_is_granted_later
     let (op, key_hash) = harness.shell.granted_locks.pop().unwrap();
     harness.core.on_locked(&mut harness.shell, harness.now, op, key_hash);
     assert!(harness.shell.locks.is_empty());
+}
+
+#[test]
+fn a_transaction_whose_reads_were_not_cached_gets_more_time_to_validate_them() {
+    for is_written in [false, true] {
+        let mut harness = Harness::new();
+        let (tag, parts) = (harness.tag(), vec![part(&harness.key, &Record::ABSENT, is_written)]);
+        let request =
+            CommitRequest { uncached_bytes: 100 << 20, ..CommitRequest::new(parts, (QUORUM, QUORUM)) };
+        harness.core.commit(&mut harness.shell, harness.now, tag, request);
+        (0..5).for_each(|_| harness.advance_ms(1_000));
+        assert!(harness.is_pending(tag));
+        (0..10).for_each(|_| harness.advance_ms(1_000));
+        assert!(!harness.is_pending(tag));
+    }
 }

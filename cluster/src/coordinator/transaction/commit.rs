@@ -141,6 +141,8 @@ pub(crate) struct CommitOp {
     has_fresh_reads: bool,
     /// See [`CommitRequest::read_point`].
     read_point: Option<ReadPoint>,
+    /// See [`CommitRequest::uncached_bytes`].
+    uncached_bytes: usize,
     retry: RetryState,
     /// Whether a node has rejected this attempt in favor of another operation that is still in progress.
     has_yielded: bool,
@@ -174,7 +176,7 @@ pub(crate) struct CommitOp {
     /// The outstanding requests to store rows, for each node that did not receive those rows in an intent.
     row_requests: BTreeMap<NodeId, RowRequests>,
     /// The transaction does not time out before this time, even if the request timeout has passed. This gives
-    /// a large transaction extra time, in proportion to the number of bytes that it writes.
+    /// a large transaction extra time, in proportion to the number of bytes that it validates and writes.
     earliest_deadline: MonoMicros,
     /// Whether the transaction gets more time when it reaches its deadline. The value starts as `None`. It
     /// becomes `Some(true)` when the transaction is granted a lock after waiting for it, because that is a
@@ -210,6 +212,7 @@ impl CommitOp {
             levels,
             has_fresh_reads,
             read_point: None,
+            uncached_bytes: 0,
             retry,
             has_yielded: false,
             has_failed_validation: false,
@@ -434,6 +437,8 @@ impl Operation for CommitOp {
                 self.lock(cx)
             }
             (Phase::Validating(index), body) if is_local && response.round == VALIDATE_ROUND => {
+                // Validating many records on disk may take any time, as long as it makes progress.
+                cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
                 match validate_response(self.parts.get(index).expect("the part being validated exists"), body)
                 {
                     Validation::Unchanged => self.validate_from(cx, index + 1),

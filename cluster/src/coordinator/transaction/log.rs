@@ -202,7 +202,13 @@ impl LoggedTransaction {
         // The transaction's `members` are stored both with the Paxos record and in the intent. If the log has
         // neither the record nor a complete intent, `members` stays empty. The first periodic check of the
         // table then deletes the table entry, and deletes its chunks from the log.
-        let members = TransactionMembers { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
+        let members = TransactionMembers {
+            acceptors: Vec::new(),
+            nodes: Vec::new(),
+            slot: 0,
+            epoch: 0,
+            timeout_extension_ms: 0,
+        };
         let mut entry = Entry::new(members, None, RecoveryState::default());
         entry.logged_chunk_count = self.last_index;
         if self.has_last_chunk && self.chunk_count == self.last_index {

@@ -23,10 +23,6 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
 use crate::transaction::{TransactionId, TransactionMembers, TransactionPart};
 
-/// The assumed rate at which a node writes an intent to disk. The timeouts of a transaction are extended by
-/// the time that it would take to write the intent at this rate.
-const INTENT_WRITE_BYTES_PER_MS: usize = 5_000;
-
 /// The recipient of a reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Requester {
@@ -67,17 +63,12 @@ struct Steps {
 }
 
 impl CoordinatorState {
-    /// The extra time that a transaction gets for an intent of `bytes` bytes.
-    pub(super) fn time_to_write(&self, bytes: usize) -> Duration {
-        Duration::from_millis((bytes / INTENT_WRITE_BYTES_PER_MS) as u64)
-    }
-
-    /// The initial recovery state of an entry that is created at `now` for a transaction that writes `bytes`
-    /// bytes. Recovery starts at `recover_at`. If there is still no decision at `in_doubt_at`, a little
+    /// The initial recovery state of an entry that is created at `now`, with timeouts that are longer by
+    /// `extension`. Recovery starts at `recover_at`. If there is still no decision at `in_doubt_at`, a little
     /// later, the transaction is reported as in doubt, and operations on its keys stop waiting for it and
     /// fail.
-    pub(super) fn new_recovery_state(&self, now: MonoMicros, bytes: usize) -> RecoveryState {
-        let recover_at = now + self.config.request_timeout / 2 + self.time_to_write(bytes);
+    pub(super) fn new_recovery_state(&self, now: MonoMicros, extension: Duration) -> RecoveryState {
+        let recover_at = now + self.config.request_timeout / 2 + extension;
         RecoveryState {
             recover_at,
             in_doubt_at: recover_at + self.config.request_timeout / 8,
@@ -133,12 +124,12 @@ impl CoordinatorState {
             self.register_transaction(
                 now,
                 id,
-                Entry::new(members.clone(), None, self.new_recovery_state(now, 0)),
+                Entry::new(members.clone(), None, self.new_recovery_state(now, Duration::ZERO)),
             );
         }
         let slot = self.config.transactions.lock().entries.get(&id).map(|entry| entry.members.slot);
         let is_store_intact = slot.is_none_or(|slot| shell.is_complete(slot));
-        let in_doubt_at = self.new_recovery_state(now, 0).in_doubt_at;
+        let in_doubt_at = self.new_recovery_state(now, Duration::ZERO).in_doubt_at;
         let reply = self.start_write(shell, id, requester, |entry| {
             match request {
                 PaxosRequest::RequestPromise(ballot) => entry.recovery.postpone_for(ballot, now),
@@ -479,8 +470,10 @@ impl Coordinator {
         let write = entry.pending_write.as_mut().expect("the entry has a write in progress");
         if write.steps.applies_chunk && failure.is_none() {
             // A bulk write may take any time, as long as it makes progress.
-            entry.recovery.in_doubt_at =
-                entry.recovery.in_doubt_at.max(self.env.new_recovery_state(now.mono, 0).in_doubt_at);
+            entry.recovery.in_doubt_at = entry
+                .recovery
+                .in_doubt_at
+                .max(self.env.new_recovery_state(now.mono, Duration::ZERO).in_doubt_at);
             match write.requester {
                 Requester::Local(request) => self.extend_deadline(request, now.mono),
                 Requester::Peer { link, request } => shell.respond(link, &Message::InProgress { request }),

@@ -232,7 +232,7 @@ impl PrepareOp {
         {
             return self.reject(cx, Validation::Failed(Reason::Declined));
         }
-        let recovery = cx.env.new_recovery_state(cx.now.mono, self.intent.total_bytes as usize);
+        let recovery = cx.env.new_recovery_state(cx.now.mono, members.timeout_extension());
         let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));
         let intent =
             HeldIntent { parts, locks, unlogged_encoding: Some(std::mem::take(&mut self.encoded_intent)) };
@@ -278,6 +278,8 @@ impl Operation for PrepareOp {
                 self.lock(cx)
             }
             (Some(index), body) => {
+                // Validating many records on disk may take any time, as long as it makes progress.
+                cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
                 let part = self.intent.parts.get(index).expect("the part being validated exists");
                 match validate_response(part, body) {
                     Validation::Unchanged => self.validate_from(cx, index + 1),

@@ -122,8 +122,8 @@ impl CoordinatorState {
     /// coordinator commit the transaction after all. The records are therefore kept until the coordinator has
     /// timed out and can no longer propose *commit*.
     fn is_ack_optional(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
-        let has_timed_out =
-            now >= entry.recovery.in_doubt_at + self.config.request_timeout + DEPARTURE_TIMEOUT;
+        let commit_timeout = self.config.request_timeout + 2 * entry.members.timeout_extension();
+        let has_timed_out = now >= entry.recovery.in_doubt_at + commit_timeout + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members) && (node != id.coordinator() || has_timed_out)
     }
 
@@ -237,8 +237,10 @@ impl Coordinator {
     pub fn recover_transactions(&mut self, now: Now) {
         for entry in self.env.config.transactions.lock().entries.values_mut() {
             if entry.recovery.in_doubt_at == MonoMicros::default() {
-                entry.recovery =
-                    RecoveryState { recover_at: now.mono, ..self.env.new_recovery_state(now.mono, 0) };
+                entry.recovery = RecoveryState {
+                    recover_at: now.mono,
+                    ..self.env.new_recovery_state(now.mono, Duration::ZERO)
+                };
             }
         }
         let obsolete_keys = std::mem::take(&mut self.env.config.transactions.lock().obsolete_vote_keys);

@@ -22,7 +22,21 @@ use crate::ring::bit;
 use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
 use crate::transaction::{Intent, TransactionMembers, TransactionPart};
 
+/// The assumed rate at which a node writes an intent to disk.
+const INTENT_WRITE_BYTES_PER_MS: usize = 5_000;
+/// The assumed rate at which a node reads records from disk in order to validate them.
+const VALIDATION_BYTES_PER_MS: usize = 20_000;
+
 impl CommitOp {
+    /// The extra time that the transaction gets for each phase: the estimated time in which a node validates its reads
+    /// and writes its intent.
+    fn timeout_extension_ms(&self) -> u32 {
+        let written_bytes: usize =
+            self.written_parts().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
+        let ms = written_bytes / INTENT_WRITE_BYTES_PER_MS + self.uncached_bytes / VALIDATION_BYTES_PER_MS;
+        u32::try_from(ms).unwrap_or(u32::MAX)
+    }
+
     /// Asks the participants to prepare.
     pub(super) fn prepare(&mut self, cx: &mut Context<'_>) -> Action {
         if !self.has_fresh_reads && self.may_have_missed_rows(cx) {
@@ -48,9 +62,11 @@ impl CommitOp {
                 self.participants.entry(replicas.contact(index)).or_insert(ParticipantState::Preparing);
             }
         }
-        self.members = self.choose_members(cx);
+        let extension_ms = self.timeout_extension_ms();
+        self.earliest_deadline = cx.now.mono + 2 * Duration::from_millis(extension_ms.into());
+        self.members = self.choose_members(cx, extension_ms);
         let (intent_without_parts, local_node) = (self.intent_without_parts(), cx.env.config.node);
-        self.add_to_table(cx, &intent_without_parts, intent_without_parts.total_bytes as usize);
+        self.add_to_table(cx, &intent_without_parts);
         if !intent_without_parts.needs_locks() && !self.is_abstaining && self.written_parts().next().is_none()
         {
             self.choose_spare_participants(local_node);
@@ -65,12 +81,9 @@ impl CommitOp {
 
     /// The fields of the intent that are the same for all participants.
     fn intent_without_parts(&self) -> Intent {
-        let bytes: usize =
-            self.written_parts().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
         Intent {
             id: self.id,
             started_at: self.retry.priority.rank.hlc,
-            total_bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             quorum_mode: self.levels.quorum_mode,
             members: self.members.clone(),
             parts: Vec::new(),
@@ -187,7 +200,7 @@ impl CommitOp {
     ///
     /// The acceptors are the replicas of one key. If possible, it is a key that this node stores. This node
     /// is then an acceptor itself, and its own vote saves a round trip.
-    fn choose_members(&self, cx: &Context<'_>) -> Option<TransactionMembers> {
+    fn choose_members(&self, cx: &Context<'_>, timeout_extension_ms: u32) -> Option<TransactionMembers> {
         let local_node = cx.env.config.node;
         self.written_parts().find(|(_, progress)| progress.participant_mask != 0)?;
         let candidates =
@@ -209,12 +222,18 @@ impl CommitOp {
             self.participants.keys().chain(&acceptors).copied().chain([local_node]).collect();
         nodes.sort_unstable();
         nodes.dedup();
-        Some(TransactionMembers { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
+        Some(TransactionMembers {
+            acceptors,
+            nodes,
+            slot: part.key().slot(),
+            epoch: cx.env.epoch,
+            timeout_extension_ms,
+        })
     }
 
     /// Adds the transaction to this node's transaction table, before any other node can know of the
     /// transaction. The new table entry takes over the key locks.
-    fn add_to_table(&mut self, cx: &mut Context<'_>, intent_without_parts: &Intent, written_bytes: usize) {
+    fn add_to_table(&mut self, cx: &mut Context<'_>, intent_without_parts: &Intent) {
         let Some(members) = self.members.clone() else { return };
         let local_node = cx.env.config.node;
         let mut parts = Vec::with_capacity(self.parts.len());
@@ -225,10 +244,9 @@ impl CommitOp {
         let unlogged_encoding = (!parts.is_empty() && !commits_in_one_batch)
             .then(|| intent_without_parts.encode_with(parts.iter()));
         let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged_encoding };
-        let mut entry =
-            Entry::new(members, Some(intent), cx.env.new_recovery_state(cx.now.mono, written_bytes));
+        let recovery = cx.env.new_recovery_state(cx.now.mono, members.timeout_extension());
+        let mut entry = Entry::new(members, Some(intent), recovery);
         entry.learned_decision = Some(Arc::clone(&self.learned_decision));
-        self.earliest_deadline = cx.now.mono + 2 * cx.env.time_to_write(written_bytes);
         assert!(
             cx.env.register_transaction(cx.now.mono, self.id, entry).is_none(),
             "transaction IDs are unique"

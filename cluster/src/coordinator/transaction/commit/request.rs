@@ -25,6 +25,9 @@ pub struct CommitRequest {
     pub has_fresh_reads: bool,
     /// Taken before the first read. `None` if the rows were not computed from this node's reads.
     pub read_point: Option<ReadPoint>,
+    /// The size of the records that were not in this node's cache when they were read. The replicas probably have to
+    /// validate them on disk, so the commit gets more time.
+    pub uncached_bytes: usize,
     /// For a retry, the ID from the previous attempt's [`Aborted`](crate::outcome::Outcome::Aborted).
     pub retry_id: Option<RequestId>,
     /// Whether the transaction had a conflict that `retry_id` does not record, for example on another node. It then
@@ -43,6 +46,7 @@ impl CommitRequest {
             levels: levels.into(),
             has_fresh_reads: false,
             read_point: None,
+            uncached_bytes: 0,
             retry_id: None,
             has_conflicted: false,
             lock_timeout: None,
@@ -61,6 +65,7 @@ impl Coordinator {
             mut levels,
             has_fresh_reads,
             read_point,
+            uncached_bytes,
             retry_id,
             has_conflicted,
             lock_timeout,
@@ -85,7 +90,7 @@ impl Coordinator {
             locks = KeyLocks::of(parts.iter().filter(|part| locks_all || part.has_observed_expiry()));
         }
         let mut commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
-        commit.read_point = read_point;
+        (commit.read_point, commit.uncached_bytes) = (read_point, uncached_bytes);
         commit.retry.has_conflicted |= has_conflicted;
         commit.lock_deadline = lock_timeout.map(|timeout| now.mono + timeout);
         let class = if is_read_only { OperationClass::Read } else { OperationClass::Rmw };
