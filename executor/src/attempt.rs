@@ -32,7 +32,7 @@ use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
 use expiry::ValidityInterval;
-use spill::ReadSpiller;
+use spill::Spiller;
 
 pub(crate) use remote::serve_remote_key;
 pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary};
@@ -159,7 +159,7 @@ pub struct Attempt<S> {
     /// See [`CommitRequest::uncached_bytes`](gyre_cluster::coordinator::CommitRequest::uncached_bytes).
     pub(crate) uncached_bytes: Cell<usize>,
     long_steps: RefCell<Vec<Duration>>,
-    spiller: ReadSpiller,
+    spiller: Spiller,
 }
 
 impl<S: Default> Attempt<S> {
@@ -180,7 +180,7 @@ impl<S: Default> Attempt<S> {
             is_large: Cell::new(false),
             uncached_bytes: Cell::new(0),
             long_steps: RefCell::default(),
-            spiller: ReadSpiller::default(),
+            spiller: Spiller::default(),
         }
     }
 
@@ -189,6 +189,7 @@ impl<S: Default> Attempt<S> {
     pub(crate) fn begin_transaction(&self, now: Now) {
         self.started_at.set(Now { wall: now.wall.max(self.started_at().wall), ..now });
         self.validity.update(ValidityInterval::for_next_transaction);
+        self.spiller.retained_write_bytes.set(self.write_set.borrow().memory_bytes());
     }
 
     /// Interrupts the attempt if the running transaction has [missed an expiry](expiry).
@@ -270,6 +271,9 @@ impl<S: Default> Attempt<S> {
         key: KeyRef<'_>,
         rmw: &Rmw<'_>,
     ) -> Outcome {
+        if self.is_spill_due(host) {
+            Box::pin(self.spill_writes(host)).await;
+        }
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
         }

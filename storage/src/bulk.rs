@@ -4,7 +4,9 @@
 //! chunk = starts a replacement u8 | version | patch
 //! ```
 
-use crate::elements::{Element, ElementKind, ElementLoader, Elements, Patch};
+use std::cmp::Reverse;
+
+use crate::elements::{Element, ElementId, ElementKind, ElementLoader, Elements, Patch};
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::record::Record;
@@ -41,42 +43,29 @@ impl BulkRows {
     /// Writes one row with `version` for each of `elements`, whose IDs must be ascending. May block.
     ///
     /// # Errors
-    /// If the spill file cannot be written.
+    /// If the spill file cannot be written. The file must then not be used again.
     pub fn write(
-        space: &SpillSpace,
+        file: &mut ChunkFile,
         key: KeyRef<'_>,
         version: Version,
         change: BulkChange,
         elements: impl Iterator<Item = Element>,
     ) -> Result<BulkRows, StorageError> {
-        let (chunks, count_changes) = (SpilledBlocks::create(space)?, [0; ElementKind::COUNT]);
-        let mut rows = BulkRows { chunks, version, count_changes, added_bytes: 0 };
-        let (mut elements, mut previous_id) = (elements.peekable(), None);
-        while elements.peek().is_some() {
-            let mut patch = Patch::default();
-            for element in elements.by_ref().take(CHUNK_NAME_BYTES.div_ceil(key.key.len() + 1)) {
-                assert!(previous_id.replace(element.id) < Some(element.id), "the IDs are ascending");
-                let count =
-                    rows.count_changes.get_mut(element.id.kind as usize).expect("each kind has a count");
-                if change == BulkChange::Replace {
-                    patch.put_element(&element);
-                    (*count, rows.added_bytes) = (*count + 1, rows.added_bytes + element.memory_bytes());
-                } else if change == BulkChange::Update {
-                    patch.put_element(&element);
-                } else {
-                    patch.delete(element.id);
-                    *count -= 1;
+        let mut writer = file.writer(key, change == BulkChange::Replace);
+        let (mut count_changes, mut added_bytes, mut previous_id) = ([0; ElementKind::COUNT], 0, None);
+        for element in elements {
+            assert!(previous_id.replace(element.id) < Some(element.id), "the IDs are ascending");
+            let count = count_changes.get_mut(element.id.kind as usize).expect("each kind has a count");
+            match change {
+                BulkChange::Replace => {
+                    (*count, added_bytes) = (*count + 1, added_bytes + element.memory_bytes());
                 }
-                if patch.bytes() >= CHUNK_BYTES.min(space.buffer_bytes()) {
-                    break;
-                }
+                BulkChange::Update => {}
+                BulkChange::Remove => *count -= 1,
             }
-            let mut chunk = vec![u8::from(change == BulkChange::Replace && rows.chunks.block_count() == 0)];
-            put_version(&mut chunk, version);
-            chunk.extend(patch.into_bytes());
-            rows.chunks.push(&chunk)?;
+            writer.push(element.id, version, (change != BulkChange::Remove).then(|| element.content()))?;
         }
-        Ok(rows)
+        Ok(BulkRows { chunks: writer.finish()?, version, count_changes, added_bytes })
     }
 
     /// The encoded chunks.
@@ -120,9 +109,108 @@ impl BulkRows {
     }
 }
 
+/// A spill file that holds the chunks of any number of keys, one key after another.
+#[derive(Debug)]
+pub struct ChunkFile {
+    /// Empty, except while the chunks of a key are being written.
+    tail: SpilledBlocks,
+    chunk_bytes: usize,
+}
+
+impl ChunkFile {
+    /// Creates an empty file, which exists until this value and all of its chunks are dropped.
+    ///
+    /// # Errors
+    /// If too many spill files are open, or the file system fails.
+    pub fn create(space: &SpillSpace) -> Result<ChunkFile, StorageError> {
+        Ok(ChunkFile {
+            tail: SpilledBlocks::create(space)?,
+            chunk_bytes: CHUNK_BYTES.min(space.buffer_bytes()),
+        })
+    }
+
+    /// Moves the elements of `rows`, which a transaction has written to `key`, to chunks. Returns the remaining rows,
+    /// whose newest version is that of `rows`, and the chunks. `is_first` tells whether the key has no chunks yet. May block.
+    ///
+    /// # Errors
+    /// If the file cannot be written. It must then not be used again.
+    ///
+    /// # Panics
+    /// If `rows` has no element row.
+    pub fn split_off_elements(
+        &mut self,
+        key: KeyRef<'_>,
+        rows: &Record,
+        is_first: bool,
+    ) -> Result<(Record, SpilledBlocks), StorageError> {
+        let elements = rows.elements().expect("the rows include elements");
+        let mut remaining = elements.collection_wide_rows();
+        let mut moved =
+            Vec::from_iter(elements.rows().filter(|(id, ..)| remaining.version_of(*id).is_none()));
+        moved.sort_by_key(|(_, version, _)| Reverse(*version));
+        let mut writer = self.writer(key, is_first && rows.register().is_some());
+        moved.into_iter().try_for_each(|(id, version, content)| writer.push(id, version, content))?;
+        remaining.put(ElementId::UNUSED, elements.newest_version(), None);
+        Ok((rows.clone().with_elements(remaining), writer.finish()?))
+    }
+
+    fn writer(&mut self, key: KeyRef<'_>, starts_replacement: bool) -> ChunkWriter<'_> {
+        assert_eq!(self.tail.block_count(), 0, "a file is not used after a failure");
+        let rows_max = CHUNK_NAME_BYTES.div_ceil(key.key.len() + 1);
+        ChunkWriter { file: self, starts_replacement, rows_max, open_chunk: None }
+    }
+}
+
+/// Divides the rows of one key into chunks.
+struct ChunkWriter<'a> {
+    file: &'a mut ChunkFile,
+    starts_replacement: bool,
+    rows_max: usize,
+    open_chunk: Option<OpenChunk>,
+}
+
+struct OpenChunk {
+    patch: Patch,
+    row_count: usize,
+    first_version: Version,
+    last_version: Version,
+}
+
+impl ChunkWriter<'_> {
+    /// Adds a row, which must not be newer than the previous one. `content` is `None` for a tombstone.
+    fn push(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) -> Result<(), StorageError> {
+        let chunk = self.open_chunk.get_or_insert_with(|| OpenChunk {
+            patch: Patch::default(),
+            row_count: 0,
+            first_version: version,
+            last_version: version,
+        });
+        assert!(version <= chunk.last_version, "the versions in a patch do not ascend");
+        if std::mem::replace(&mut chunk.last_version, version) != version {
+            chunk.patch.set_version(version);
+        }
+        chunk.patch.put_entry(id, content);
+        chunk.row_count += 1;
+        let is_full = chunk.row_count == self.rows_max || chunk.patch.bytes() >= self.file.chunk_bytes;
+        if is_full { self.close_chunk() } else { Ok(()) }
+    }
+
+    fn close_chunk(&mut self) -> Result<(), StorageError> {
+        let Some(OpenChunk { patch, first_version, .. }) = self.open_chunk.take() else { return Ok(()) };
+        let mut bytes = vec![u8::from(std::mem::take(&mut self.starts_replacement))];
+        put_version(&mut bytes, first_version);
+        bytes.extend(patch.into_bytes());
+        self.file.tail.push(&bytes)
+    }
+
+    fn finish(mut self) -> Result<SpilledBlocks, StorageError> {
+        self.close_chunk().map(|()| self.file.tail.take_all())
+    }
+}
+
 /// A decoded chunk.
 pub(crate) struct Chunk<'a> {
-    /// Whether this is the first chunk of a [`BulkChange::Replace`].
+    /// Whether this is the first chunk of a key that the same transaction has deleted.
     pub(crate) starts_replacement: bool,
     version: Version,
     patch: &'a [u8],
@@ -191,10 +279,11 @@ mod tests {
             Element::new(id, Version::ZERO, &name, &(number % 97).to_be_bytes())
         };
         let (mut spilled, mut expected) = (Record::ABSENT, Record::ABSENT);
+        let mut file = ChunkFile::create(space).unwrap();
         for (hlc, change, step) in [(1, BulkChange::Replace, 1), (2, BulkChange::Remove, 3)] {
             let members = Sorter::by_id(space).sort((0..20_000).step_by(step).map(member));
             let rows =
-                BulkRows::write(space, key, Version { hlc: Hlc(hlc), node: 1 }, change, members).unwrap();
+                BulkRows::write(&mut file, key, Version { hlc: Hlc(hlc), node: 1 }, change, members).unwrap();
             rows.chunks
                 .clone()
                 .for_each(|bytes| expected.add(&Chunk::decode(&bytes.unwrap()).unwrap().to_row(key)));
@@ -206,5 +295,33 @@ mod tests {
             };
             assert!(by_score(&spilled).eq(by_score(&expected)));
         }
+    }
+
+    #[test]
+    fn the_chunks_and_the_remaining_rows_together_equal_the_rows_that_were_split() {
+        let (space, key) = (&SpillSpace::new(None, 1 << 10, Arc::default()), KeyRef::new(0, b"k"));
+        let version = |hlc| Version { hlc: Hlc(hlc), node: 1 };
+        let mut elements = Elements::default();
+        elements.put(ElementId::EXPIRY, version(2), Some(&[7; 8]));
+        for number in 0..500 {
+            let id = ElementId::from_name(ElementKind::Set, &u64::to_le_bytes(number));
+            elements.put(id, version(2 + number % 7), (number % 3 > 0).then_some(&[0]));
+        }
+        let rows = Record::from_register(version(1), None, None).with_elements(elements);
+        let (mut merged, chunks) =
+            ChunkFile::create(space).unwrap().split_off_elements(key, &rows, true).unwrap();
+        assert_eq!((merged.newest_version(), merged.rows(key).count()), (rows.newest_version(), 3));
+        assert!(chunks.block_count() > 5);
+        for (index, bytes) in chunks.map(Result::unwrap).enumerate() {
+            let chunk = Chunk::decode(&bytes).unwrap();
+            assert_eq!(chunk.starts_replacement, index == 0);
+            merged.add(&chunk.to_row(key));
+        }
+        assert!(
+            merged
+                .rows(key)
+                .filter(|row| row.cell != Cell::Element { id: ElementId::UNUSED })
+                .eq(rows.rows(key))
+        );
     }
 }

@@ -385,6 +385,11 @@ impl Elements {
         projection
     }
 
+    /// The expiry, the trim watermarks and the [`ElementId::REWRITTEN`] marker, as a collection of their own.
+    pub(crate) fn collection_wide_rows(&self) -> Elements {
+        Elements { omitted_kinds: 0, ..self.projection(std::iter::empty()) }
+    }
+
     /// Records that this projection omits elements of each kind in the bit mask `kinds`.
     pub(crate) fn add_omitted_kinds(&mut self, kinds: u16) {
         self.omitted_kinds |= kinds;

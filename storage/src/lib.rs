@@ -43,7 +43,7 @@ pub mod wire;
 
 pub use access_stats::{AccessReport, AccessStats};
 pub use batch::{Batch, SharedString};
-pub use bulk::{BulkChange, BulkRows, RecordLoader};
+pub use bulk::{BulkChange, BulkRows, ChunkFile, RecordLoader};
 pub use change_index::ChangeWindow;
 pub use changes::{KeyChange, KeyChanges};
 pub use disk_space::DiskStats;

@@ -31,6 +31,7 @@ mod health;
 mod http;
 mod import;
 mod large;
+mod large_transactions;
 mod locality;
 mod long_strings;
 mod memory;

@@ -9,6 +9,7 @@
 mod bulk;
 mod evaluation_cache;
 mod remote;
+mod spill;
 
 use std::ops::{Range, RangeInclusive};
 
@@ -23,6 +24,7 @@ use crate::topology::DatabaseRange;
 
 pub use evaluation_cache::EvaluationCache;
 pub use remote::Evaluation;
+pub use spill::Spill;
 
 /// A transaction's read set as well as its write set. For each key that the transaction has read or written,
 /// it holds the record as first read, and the record with the transaction's own writes applied.
@@ -66,6 +68,8 @@ struct Entry {
     /// collection is fetched instead. If this is `Some`, `current` is only a summary.
     remote_budget_bytes: Option<usize>,
     bulk: Option<Box<bulk::BulkWrites>>,
+    /// The size of the pages that were copied for this key since it was last [spilled](spill).
+    copied_page_bytes: usize,
     /// Whether the first access to the key was a blind write, so that no result depends on the record that was read.
     /// `None` before the first access.
     is_blind: Option<bool>,
@@ -162,6 +166,7 @@ impl WriteSet {
             flushed_creation: None,
             remote_budget_bytes: None,
             bulk: None,
+            copied_page_bytes: 0,
             is_blind: None,
         });
     }
@@ -246,7 +251,9 @@ impl WriteSet {
             entry.original.get_or_insert_with(|| entry.current.clone());
             let old_page_bytes = entry.current.modified_page_bytes();
             entry.current.add(&row);
-            self.copied_page_bytes += entry.current.modified_page_bytes().saturating_sub(old_page_bytes);
+            let copied_page_bytes = entry.current.modified_page_bytes().saturating_sub(old_page_bytes);
+            entry.copied_page_bytes += copied_page_bytes;
+            self.copied_page_bytes += copied_page_bytes;
             entry.written_rows.add(&row);
         }
         self.written_bytes += entry.written_rows.bytes();
@@ -366,9 +373,9 @@ mod tests {
     use super::*;
     use crate::rmw::put_command;
 
-    const NOW: UnixMillis = UnixMillis(1_000);
+    pub(super) const NOW: UnixMillis = UnixMillis(1_000);
 
-    fn run(write_set: &mut WriteSet, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, RmwError> {
+    pub(super) fn run(write_set: &mut WriteSet, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, RmwError> {
         let last_timestamp = Cell::new(100);
         let version_after = |after: Version| {
             last_timestamp.set(last_timestamp.get().max(after.hlc.0) + 1);

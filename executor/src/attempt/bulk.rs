@@ -9,7 +9,9 @@ use gyre_cluster::outcome::Failure;
 use gyre_cluster::rmw::{self, BulkWrite, NewRow, OffloadedEffect, RmwReply};
 use gyre_commands::CommandError;
 use gyre_protocol::Reply;
-use gyre_storage::{BulkRows, Elements, KeyRef, Record, SpillSpace, StorageError, Version, with_page_reads};
+use gyre_storage::{
+    BulkRows, ChunkFile, Elements, KeyRef, Record, SpillSpace, StorageError, Version, with_page_reads,
+};
 
 use super::{Attempt, AttemptHost, INTERRUPTED};
 
@@ -29,22 +31,23 @@ impl<S: Default> Attempt<S> {
         key: KeyRef<'_>,
         write: BulkWrite,
     ) -> Result<(), Failure> {
+        if self.is_spill_due(host) {
+            self.spill_writes(host).await;
+        }
         if !self.load(host, key).await || !self.check_clock(host) {
             return Err(INTERRUPTED);
         }
         let version = self.add_rows(host, key, &write.leading_rows).ok_or(INTERRUPTED)?;
         let (owned_key, writer_id) =
             (KeyBuf::of(key), host.inspect(|core| core.writer_id(key, self.read_level.consistency.scope())));
-        let rows = self.offload(host, move |space| {
-            BulkRows::write(
-                space,
-                owned_key.key(),
-                version,
-                write.change,
-                write.into_elements(writer_id, version),
-            )
+        let file = self.spiller.chunk_file.take();
+        let written = self.offload(host, move |space| {
+            let mut file = file.map_or_else(|| ChunkFile::create(space), Ok)?;
+            let (change, elements) = (write.change, write.into_elements(writer_id, version));
+            Ok((BulkRows::write(&mut file, owned_key.key(), version, change, elements)?, file))
         });
-        let rows = rows.await.ok_or(INTERRUPTED)?;
+        let (rows, file) = written.await.ok_or(INTERRUPTED)?;
+        self.spiller.chunk_file.set(Some(file));
         self.write_set.borrow_mut().add_bulk_rows(key, rows);
         // Commands expect a summary only in place of a collection.
         let is_string =

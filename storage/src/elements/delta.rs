@@ -85,7 +85,7 @@ impl Elements {
     /// the [`ElementId::REWRITTEN`] marker is instead selected like a chunk, so it follows the last one.
     pub(crate) fn delta(&self, cursor: DeltaCursor) -> Elements {
         let (since, after, bytes_max) = (cursor.since, cursor.after, cursor.batch_bytes());
-        let mut batch = Elements { omitted_kinds: 0, ..self.projection(std::iter::empty()) };
+        let mut batch = self.collection_wide_rows();
         if self.has_chunks() {
             batch.remove_live(ElementId::REWRITTEN);
         }

@@ -76,6 +76,11 @@ impl Elements {
         (source.entries_max().pow(2) / 2).min(PAGED_BYTES_MAX.div_ceil(mean_bytes.max(1)))
     }
 
+    /// Whether the rows can be divided among pages. A single row is the root of its tree, which stays in memory.
+    pub(crate) fn has_several_rows(&self) -> bool {
+        self.live.len().max(self.tombstones.len()) > 1
+    }
+
     /// The number of live elements and tombstones.
     pub(crate) fn row_count(&self) -> usize {
         self.live.len() + self.tombstones.len()

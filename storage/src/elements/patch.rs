@@ -79,7 +79,8 @@ impl Patch {
         patch
     }
 
-    fn put_entry(&mut self, id: ElementId, content: Option<&[u8]>) {
+    /// Adds an entry with the [encoded](Element::content) `content`, or a deletion if that is `None`.
+    pub(crate) fn put_entry(&mut self, id: ElementId, content: Option<&[u8]>) {
         self.put_id(id);
         varint::put(&mut self.0, content.map_or(0, |content| content.len() as u64 + 1));
         self.0.extend_from_slice(content.unwrap_or_default());

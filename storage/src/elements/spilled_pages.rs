@@ -28,15 +28,8 @@ struct SpilledPages {
 }
 
 impl SpilledPages {
-    fn create(
-        space: &SpillSpace,
-        base: Option<Arc<dyn PageSource>>,
-    ) -> Result<Arc<dyn PageSource>, StorageError> {
-        Ok(Arc::new(SpilledPages {
-            file: space.create_file()?,
-            base,
-            branches: Cache::new(CACHED_BRANCHES_MAX),
-        }))
+    fn new(file: Arc<SpillFile>, base: Option<Arc<dyn PageSource>>) -> Arc<SpilledPages> {
+        Arc::new(SpilledPages { file, base, branches: Cache::new(CACHED_BRANCHES_MAX) })
     }
 
     fn base_for(&self, id: PageId) -> Option<&Arc<dyn PageSource>> {
@@ -80,27 +73,30 @@ impl PageSink for &SpillFile {
     }
 }
 
-/// Frees all resident nodes of `tree` but the root.
+/// Frees all resident nodes of `tree` but the root. Unless the tree has been spilled before, they go to a new file.
 pub(super) fn spill(tree: &mut dyn PagedTree, space: &SpillSpace) -> Result<(), StorageError> {
-    let source = match tree.source().cloned() {
-        Some(source) if source.spill_sink().is_some() => source,
-        base => SpilledPages::create(space, base)?,
-    };
-    spill_to(tree, &source)
+    spill_with(tree, |base| Ok(SpilledPages::new(space.create_file()?, base)))
 }
 
-/// `source` must be a spill file that provides all pages of `tree`.
-fn spill_to(tree: &mut dyn PagedTree, source: &Arc<dyn PageSource>) -> Result<(), StorageError> {
+/// `wrap` takes the tree's page source, if that is no spill file, and returns a spill file on top of it.
+fn spill_with(
+    tree: &mut dyn PagedTree,
+    wrap: impl FnOnce(Option<Arc<dyn PageSource>>) -> Result<Arc<SpilledPages>, StorageError>,
+) -> Result<(), StorageError> {
+    let source = match tree.source().cloned() {
+        Some(source) if source.spill_sink().is_some() => source,
+        base => wrap(base)?,
+    };
     let (mut sink, mut written) =
         (source.spill_sink().expect("the source is a spill file"), WrittenNodes::default());
     tree.write_back(&mut *sink, &mut written, &mut Vec::new(), &mut Vec::new())?;
-    tree.release(&written, source);
+    tree.release(&written, &source);
     Ok(())
 }
 
 /// One spill file that holds the pages of any number of collections. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct SharedSpillFile(Arc<dyn PageSource>);
+pub struct SharedSpillFile(Arc<SpilledPages>);
 
 impl SharedSpillFile {
     /// Creates an empty file, which exists until this value and all records that use it are dropped.
@@ -108,16 +104,23 @@ impl SharedSpillFile {
     /// # Errors
     /// If too many spill files are open, or the file system fails.
     pub fn create(space: &SpillSpace) -> Result<SharedSpillFile, StorageError> {
-        SpilledPages::create(space, None).map(SharedSpillFile)
+        Ok(SharedSpillFile(SpilledPages::new(space.create_file()?, None)))
     }
 
-    /// A paged copy of `elements`, which must not be paged.
+    /// A copy of `elements` of which only the roots are resident.
     pub(crate) fn spill(&self, elements: &Elements) -> Result<Elements, StorageError> {
-        assert!(!elements.is_paged(), "the file cannot provide the pages of another source");
         let mut copy = elements.clone();
         for tree in copy.trees_mut() {
-            tree.repack(SHARED_NODE_LIMITS);
-            spill_to(tree, &self.0)?;
+            if !tree.has_pages() {
+                tree.repack(SHARED_NODE_LIMITS);
+            }
+            spill_with(tree, |base| {
+                Ok(if base.is_some() {
+                    SpilledPages::new(Arc::clone(&self.0.file), base)
+                } else {
+                    Arc::clone(&self.0)
+                })
+            })?;
         }
         Ok(copy)
     }

@@ -26,8 +26,7 @@ impl Elements {
             hash_sum: self.hash_sum.wrapping_add(self.newest_version.hlc.0),
             newest_version: self.newest_version,
             bytes: self.bytes + added_bytes,
-            omitted_kinds: 0,
-            ..self.projection(std::iter::empty())
+            ..self.collection_wide_rows()
         }
     }
 

@@ -72,17 +72,18 @@ impl Record {
         self.elements().map_or(0, Elements::resident_bytes)
     }
 
-    /// The size of the elements that [`Record::spill`] can move out of memory, in bytes.
+    /// The size of the elements that [`Record::spill`] can move out of memory, in bytes. It is 0 for a paged record.
     pub fn spillable_bytes(&self) -> usize {
-        self.spillable_elements().map_or(0, Elements::bytes)
+        self.spillable_elements().filter(|elements| !elements.is_paged()).map_or(0, Elements::bytes)
     }
 
     fn spillable_elements(&self) -> Option<&Elements> {
-        self.elements()
-            .filter(|elements| !elements.is_paged() && elements.is_divisible() && !elements.is_summary())
+        self.elements().filter(|elements| {
+            elements.has_several_rows() && elements.is_divisible() && !elements.is_summary()
+        })
     }
 
-    /// An equal record whose elements are paged from `file`. May block.
+    /// An equal record whose elements, or whose modified pages if it is paged, have moved to `file`. May block.
     ///
     /// # Errors
     /// If the disk is full or fails.

@@ -3,25 +3,41 @@
 //! Their rows stay in spill files. Most transactions do not access the key again, so its record is replaced by a
 //! summary, as for a [remote key](super::remote). The rows are applied to the record only if a command needs them.
 
-use gyre_storage::{BulkRows, KeyRef, Record, Version};
+use gyre_storage::{BulkRows, Hlc, KeyRef, Record, SpilledBlocks, Version};
 
-use super::{WriteSet, WriteSetEnv};
+use super::{Entry, WriteSet, WriteSetEnv};
 use crate::rmw::{NewRow, RmwError};
 use crate::transaction::intent::BulkPart;
 
 /// The bulk writes of one key.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct BulkWrites {
-    /// Oldest first.
-    rows: Vec<BulkRows>,
-    /// While the key's current record is a summary, the record before the last of `rows`.
-    record_before: Option<Record>,
+    chunks: Vec<SpilledBlocks>,
+    /// No row in `chunks` is older than this.
+    oldest_timestamp: Hlc,
+    /// While the key's current record is a summary, the last bulk write and the record before it.
+    unapplied: Option<(BulkRows, Record)>,
 }
 
 impl BulkWrites {
     pub(super) fn into_part(self) -> BulkPart {
-        let oldest = self.rows.first().expect("there is a bulk write").version();
-        BulkPart::new(oldest.hlc, self.rows.into_iter().map(BulkRows::into_chunks))
+        BulkPart::new(self.oldest_timestamp, self.chunks)
+    }
+
+    /// The size of the chunks.
+    pub(super) fn bytes(&self) -> usize {
+        usize::try_from(self.chunks.iter().map(SpilledBlocks::bytes).sum::<u64>()).unwrap_or(usize::MAX)
+    }
+}
+
+impl Entry {
+    /// Adds `chunks`, none of whose rows is older than `oldest_timestamp`, to the key's bulk writes.
+    pub(super) fn add_chunks(&mut self, chunks: SpilledBlocks, oldest_timestamp: Hlc) -> &mut BulkWrites {
+        let new = || Box::new(BulkWrites { chunks: Vec::new(), oldest_timestamp, unapplied: None });
+        let bulk = self.bulk.get_or_insert_with(new);
+        bulk.chunks.push(chunks);
+        bulk.oldest_timestamp = bulk.oldest_timestamp.min(oldest_timestamp);
+        bulk
     }
 }
 
@@ -48,9 +64,10 @@ impl WriteSet {
             (entry.written_rows.newest_version(), entry.remote_budget_bytes),
             (rows.version(), None)
         );
-        let (summary, bulk) = (rows.summarize(&entry.current), entry.bulk.get_or_insert_default());
-        bulk.record_before = Some(std::mem::replace(&mut entry.current, summary));
-        bulk.rows.push(rows);
+        let summary = rows.summarize(&entry.current);
+        let record_before = std::mem::replace(&mut entry.current, summary);
+        let bulk = entry.add_chunks(rows.clone().into_chunks(), rows.version().hlc);
+        bulk.unapplied = Some((rows, record_before));
         // No replica has these rows, so none can evaluate a command on them.
         entry.remote_budget_bytes = Some(0);
         self.has_remote_keys = true;
@@ -58,17 +75,17 @@ impl WriteSet {
 
     /// If the record of `key` is a summary because of a bulk write, the rows of that write and the record before it.
     pub fn unapplied_bulk_rows(&self, key: KeyRef<'_>) -> Option<(BulkRows, Record)> {
-        let bulk = self.entries.get(self.position(key)?)?.bulk.as_ref()?;
-        bulk.rows.last().cloned().zip(bulk.record_before.clone())
+        self.entries.get(self.position(key)?)?.bulk.as_ref()?.unapplied.clone()
     }
 
     /// Replaces the summary of `key` with `record`, the result of applying its [unapplied
     /// rows](WriteSet::unapplied_bulk_rows).
     pub fn set_applied_record(&mut self, key: KeyRef<'_>, record: Record) {
-        self.copied_page_bytes += record.unpaged_bytes() + record.modified_page_bytes();
-        let entry = self.entry_mut(key);
-        if entry.bulk.as_mut().and_then(|bulk| bulk.record_before.take()).is_some() {
+        let (entry, bytes) = (self.entry_mut(key), record.unpaged_bytes() + record.modified_page_bytes());
+        if entry.bulk.as_mut().and_then(|bulk| bulk.unapplied.take()).is_some() {
             (entry.current, entry.remote_budget_bytes) = (record, None);
+            entry.copied_page_bytes += bytes;
+            self.copied_page_bytes += bytes;
         }
     }
 
