@@ -30,8 +30,10 @@ impl Worker {
         loop {
             self.tick_wakeup.notified().await;
             // The iteration may already have been ended early by `dispatch_accumulated_work`.
-            if self.is_tick_end_scheduled.get() {
-                self.end_tick();
+            if self.is_tick_end_scheduled.get() && self.end_tick() == ROUNDS_MAX {
+                // The remaining work has already scheduled the next iteration, so this task would not wait for it, and
+                // no socket would be read until that work ends.
+                tokio::task::yield_now().await;
             }
         }
     }
@@ -69,9 +71,12 @@ impl Worker {
         }
     }
 
-    fn end_tick(self: &Rc<Self>) {
+    /// Returns the number of rounds, which is at most [`ROUNDS_MAX`].
+    fn end_tick(self: &Rc<Self>) -> usize {
         self.is_tick_end_scheduled.set(false);
-        for _ in 0..ROUNDS_MAX {
+        let mut round_count = 0;
+        while round_count < ROUNDS_MAX {
+            round_count += 1;
             self.within_tick(|tick| {
                 self.deliver_outcomes(tick);
                 self.clients.resume(tick);
@@ -90,6 +95,7 @@ impl Worker {
         self.flush_sockets();
         self.wake_timer();
         self.node.activity.get(self.index).inspect(|activity| activity.begin_iteration());
+        round_count
     }
 
     /// Persists an upper bound on all timestamps that this node has assigned, before any of those timestamps

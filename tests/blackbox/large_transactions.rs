@@ -1,9 +1,11 @@
 //! Transactions whose many small writes together exceed the `memory` setting.
 
+use std::thread;
+
 use crate::paged::{MEMORY_FLAGS, assert_bounded_memory, assert_values, fill, value};
 use crate::support::{Client, Cluster, Reply};
 
-/// Runs `template` in one transaction, once for each number below `count`, which replaces `#`.
+/// Runs each of `templates` in one transaction, once for each number below `count`, which replaces `#`.
 fn run_for_each(client: &mut Client, count: usize, templates: &[&str]) -> Vec<Reply> {
     client.run("MULTI");
     for template in templates {
@@ -59,4 +61,23 @@ fn a_transaction_has_more_bulk_writes_than_a_node_has_spill_files() {
         vec![Reply::Integer(1); KEY_COUNT]
     );
     assert_values(client.run(&format!("LRANGE list{} 0 -1", KEY_COUNT - 1)), 0..LEN);
+}
+
+/// On a single node, staging a small chunk waits for neither a peer nor a disk thread.
+#[test]
+fn other_clients_are_served_while_a_transaction_stages_thousands_of_small_chunks() {
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let script = b"for field = 1, 50000 do redis.call('HSET', field % 100, field, string.rep('v', 1000)) end";
+    let (node, mut client) = (&cluster.nodes[0], cluster.client(0));
+    thread::scope(|scope| {
+        let transaction = scope.spawn(|| cluster.client(0).call(&[b"EVAL", script, b"0"]));
+        while !transaction.is_finished() {
+            let bytes_before = node.written_bytes();
+            assert_eq!(client.run("PING").text(), "PONG");
+            let bytes = node.written_bytes() - bytes_before;
+            assert!(bytes < 40_000_000, "{bytes} bytes were written during one PING");
+            thread::sleep(std::time::Duration::from_millis(5));
+        }
+        assert_eq!(transaction.join().unwrap(), Reply::Null);
+    });
 }
