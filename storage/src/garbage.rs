@@ -7,7 +7,7 @@
 use std::ops::AddAssign;
 use std::sync::Arc;
 
-use crate::encode::{VERSION_BYTES, decode_row_key, first_key_of_prefix};
+use crate::encode::{KIND_REGISTER, VERSION_BYTES, decode_row_key, first_key_of_prefix};
 use crate::engine::{Advance, Engine, Tier};
 use crate::error::StorageError;
 use crate::family::Family;
@@ -172,11 +172,9 @@ impl Page {
 /// The version of the newest register row of the key whose row keys begin with `key_prefix`.
 fn register_version(engine: &dyn Engine, key_prefix: &[u8]) -> Result<Option<Version>, StorageError> {
     let mut version = None;
-    engine.walk_key(key_prefix, Tier::Disk, &mut |row_key, _| {
+    // A seek to the start of the key would step over every element that the caller has deleted so far.
+    engine.walk_key(&[key_prefix, &[KIND_REGISTER]].concat(), Tier::Disk, &mut |row_key, _| {
         let row = decode_row_key(row_key)?;
-        if row.cell != Cell::Register {
-            return Ok(Advance::Register);
-        }
         version = row.part_index.is_none().then_some(row.version);
         Ok(Advance::Stop)
     })?;

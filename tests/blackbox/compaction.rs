@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use crate::paged::{MEMORY_FLAGS, fill, incompressible_value};
 use crate::support::{Client, Cluster, Reply, eventually};
 
 const KEY_COUNT: u64 = 2_000;
@@ -51,6 +52,19 @@ fn gyre_compact_frees_the_space_of_deleted_keys_on_all_nodes_and_keeps_the_other
         assert!(status["disk-bytes"].as_u64() < Some(200_000), "{status:#}");
     }
     assert_eq!((client.run("GET k0"), client.run("DBSIZE")), (value, Reply::Integer(1)));
+}
+
+#[test]
+fn freeing_the_space_of_a_deleted_collection_reads_it_only_a_few_times() {
+    const LEN: usize = 30_000;
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let (mut client, node) = (cluster.client(0), &cluster.nodes[0]);
+    fill(&mut client, "RPUSH list", 0..LEN, incompressible_value);
+    client.run("DEL list");
+    let bytes_before = node.read_bytes();
+    node.run_cli_json(&["compact"]);
+    let bytes_per_element = (node.read_bytes() - bytes_before) / LEN as u64;
+    assert!(bytes_per_element < 15_000, "{bytes_per_element} bytes read for each element of 1 kB");
 }
 
 #[test]

@@ -22,6 +22,11 @@ pub(crate) fn value(number: usize) -> String {
     format!("{number:0>VALUE_BYTES$}")
 }
 
+pub(crate) fn incompressible_value(number: usize) -> String {
+    let mut rng = StdRng::seed_from_u64(number as u64);
+    String::from_iter((0..VALUE_BYTES).map(|_| char::from(rng.sample(Alphanumeric))))
+}
+
 /// Runs `command` with the arguments of each of `numbers`, a hundred at a time.
 pub(crate) fn fill(
     client: &mut Client,
@@ -74,10 +79,6 @@ fn compactions_rewrite_staged_chunks_and_pages_only_a_few_times() {
     const LEN: usize = 100_000;
     let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
     let (mut client, node) = (cluster.client(0), &cluster.nodes[0]);
-    let incompressible_value = |number| {
-        let mut rng = StdRng::seed_from_u64(number as u64);
-        String::from_iter((0..VALUE_BYTES).map(|_| char::from(rng.sample(Alphanumeric))))
-    };
     fill(&mut client, "RPUSH old", 0..LEN, incompressible_value);
     let bytes_before = node.written_bytes();
     assert_eq!(client.run("RENAME old new"), Reply::ok());

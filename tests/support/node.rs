@@ -222,9 +222,18 @@ impl Node {
 
     /// The bytes that the process has written to files so far.
     pub(crate) fn written_bytes(&self) -> u64 {
+        self.io_counter("wchar: ")
+    }
+
+    /// The bytes that the process has read from files so far.
+    pub(crate) fn read_bytes(&self) -> u64 {
+        self.io_counter("rchar: ")
+    }
+
+    fn io_counter(&self, prefix: &str) -> u64 {
         let id = self.child.as_ref().expect("the node is running").id();
         let statistics = fs::read_to_string(format!("/proc/{id}/io")).unwrap();
-        statistics.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+        statistics.lines().find_map(|line| line.strip_prefix(prefix)).unwrap().parse().unwrap()
     }
 
     /// The number of voluntary context switches of the thread `name` so far.
