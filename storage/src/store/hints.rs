@@ -306,14 +306,19 @@ pub(super) fn delete_rows(
         let row = assemble_row(key, &decoded_key, &decode_row_value(value)?);
         if decoded_key.key_prefix_len == key_prefix.len() && should_delete(&row) {
             row_count += 1;
-            batch.delete(Family::Rows, row_key);
-            if let Some(expiry) = row.due_at() {
-                let mut index_key = Vec::new();
-                put_expiry_key(&mut index_key, expiry, &row);
-                batch.delete(Family::Expiry, &index_key);
-            }
+            delete_row(batch, row_key, &row);
         }
         Ok(Advance::Next)
     })?;
     Ok(row_count)
+}
+
+/// Adds to `batch` the deletion of `row`, which is stored at `row_key`, and of its expiry index entry.
+pub(super) fn delete_row(batch: &mut Batch, row_key: &[u8], row: &Row<'_>) {
+    batch.delete(Family::Rows, row_key);
+    if let Some(expiry) = row.due_at() {
+        let mut index_key = Vec::new();
+        put_expiry_key(&mut index_key, expiry, row);
+        batch.delete(Family::Expiry, &index_key);
+    }
 }

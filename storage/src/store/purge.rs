@@ -5,10 +5,13 @@
 //! replicas hide them) and `purgeable` (their rows may be removed). See [`crate::purge`].
 
 use super::Store;
-use super::hints::{PASS_ATTEMPTS_MAX, delete_rows};
+use super::hints::{PASS_ATTEMPTS_MAX, delete_row, delete_rows};
 use crate::batch::Batch;
 use crate::elements::{ElementId, Elements};
+use crate::encode::{KIND_ELEMENT, KIND_REGISTER, assemble_row, decode_row_key, decode_row_value, put_key};
+use crate::engine::Advance;
 use crate::error::StorageError;
+use crate::family::Family;
 use crate::key::{KeyRef, Slot};
 use crate::purge::GcWatermark;
 use crate::read::large::LargeKeyReader;
@@ -19,7 +22,7 @@ use crate::tree::PrefixRange;
 use crate::version::{Hlc, Version};
 
 /// Maximum number of a key's superseded rows that are removed in one batch.
-const BATCH_ROWS_MAX: usize = if cfg!(test) { 4 } else { 1 << 20 };
+const BATCH_ROWS_MAX: usize = if cfg!(test) { 4 } else { 8_192 };
 
 /// The result of one step of tombstone GC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -187,11 +190,59 @@ impl Store {
             }
             step.rows_purged += found.get().row_count;
             step.keys_purged += usize::from(found.get().is_dead);
+            if found.get().has_more && !self.purge_elements(key, watermark, step)? {
+                step.keys_skipped += 1;
+                break;
+            }
         }
         if step.rows_purged > rows_purged_before {
             self.purge_pages(key, watermark)?;
         }
         Ok(found.get())
+    }
+
+    /// Removes the obsolete elements of a large collection in one pass, a batch at a time. Returns `false` if a hint or a
+    /// concurrent commit has stopped it. An obsolete row never becomes live again, so one summary serves all batches.
+    fn purge_elements(
+        &self,
+        key: KeyRef<'_>,
+        watermark: Hlc,
+        step: &mut PurgeStep,
+    ) -> Result<bool, StorageError> {
+        let (engine, mut key_prefix) = (self.engine.as_ref(), Vec::new());
+        let record =
+            LargeKeyReader::open(engine, key, Version::ZERO)?.read_summary(|_, _| false)?.into_record();
+        put_key(&mut key_prefix, key);
+        let [first, end] = [KIND_ELEMENT, KIND_REGISTER].map(|kind| [&key_prefix[..], &[kind]].concat());
+        let mut next = Some(first);
+        while let Some(start) = next.take() {
+            let (mut row_count, mut last_deleted_cell) = (0, None);
+            let add_deletions = |batch: &mut Batch| {
+                engine.walk_range(Family::Rows, &start, Some(&end), &mut |row_key, value| {
+                    let row = assemble_row(key, &decode_row_key(row_key)?, &decode_row_value(value)?);
+                    // As in `find_purgeable_rows`, an element's older rows are removed together with its tombstone.
+                    let is_older_row = last_deleted_cell == Some(row.cell);
+                    if !is_older_row && row_count >= BATCH_ROWS_MAX {
+                        next = Some(row_key.to_vec());
+                        return Ok(Advance::Stop);
+                    }
+                    if is_older_row || row.version.hlc <= watermark && is_obsolete(&row, &record) {
+                        delete_row(batch, row_key, &row);
+                        (row_count, last_deleted_cell) = (row_count + 1, Some(row.cell));
+                    }
+                    Ok(Advance::Next)
+                })
+            };
+            engine.wait_for_flush_backlog()?;
+            if self
+                .remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, |batch| self.write_unsynced(batch))?
+                .is_none()
+            {
+                return Ok(false);
+            }
+            step.rows_purged += row_count;
+        }
+        Ok(true)
     }
 
     /// Makes the next incremental anti-entropy session compare `keys`. A replica that had already purged one of

@@ -17,8 +17,8 @@ use crate::common::{
 use gyre_storage::siblings::NO_CONTEXT_ACTOR;
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    Body, Cell, ChangeWindow, GcWatermark, Hlc, KeyRef, PREFIX_END, PurgeStep, Record, Row, Slot, SlotSet,
-    Store, SweepPass, UnixMillis, ValueView, Version,
+    Body, Cell, ChangeWindow, ElementId, ElementKind, GcWatermark, Hlc, KeyRef, PREFIX_END, PurgeStep,
+    Record, Row, Slot, SlotSet, Store, SweepPass, UnixMillis, ValueView, Version,
 };
 use proptest::prelude::*;
 
@@ -56,6 +56,7 @@ contract! {
     rows_that_a_write_makes_visible_again_are_compared_by_incremental_repair,
     merkle_digests_are_the_same_before_and_after_a_purge,
     a_key_with_a_hint_is_not_purged,
+    a_large_collection_is_purged_in_small_batches,
     a_slot_is_purged_in_steps_of_limited_size,
     purging_continues_across_slots_until_the_key_limit_is_reached,
     a_crash_undoes_the_purge_of_a_key_either_completely_or_not_at_all,
@@ -553,4 +554,30 @@ fn a_write_to_a_hidden_key_is_based_on_a_version_above_the_watermark_and_the_flu
         let base = purge_marker.apply_flush_version(flush_version).sibling_state().base;
         assert!(base >= flush_version && base.hlc > hlc_at(5), "{base:?}");
     }
+}
+
+fn a_large_collection_is_purged_in_small_batches(disk: &Disk) {
+    const LEN: usize = 40_000;
+    let store = disk.open();
+    let element = |number: usize, at_ms, body| {
+        let id = ElementId { kind: ElementKind::Set, raw: number as u128 };
+        Row { cell: Cell::Element { id }, body, ..delete(b"k", ms(at_ms)) }
+    };
+    commit(&store, &Vec::from_iter((0..LEN).map(|number| element(number, 1, Body::Value(&[0])))));
+    // Of each four elements, one is deleted after the watermark, two before it, and one stays.
+    let deleted = (0..LEN).filter(|number| number % 4 != 3);
+    let deletion = |number| element(number, if number % 4 == 0 { 9 } else { 2 }, Body::Tombstone);
+    commit(&store, &Vec::from_iter(deleted.map(deletion)));
+    raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
+    let (write_count, step) = (store.write_count(), purge(&store, b"k"));
+    assert!(step.rows_purged >= LEN / 2 && step.keys_skipped == 0, "{step:?}");
+    assert!(store.write_count() - write_count >= (step.rows_purged / 10_000) as u64 + 1);
+    let record = store.load(KeyRef::new(0, b"k")).unwrap().into_resident().unwrap();
+    let mut rows =
+        Vec::from_iter(record.elements().unwrap().rows().map(|(id, _, content)| (id.raw, content.is_some())));
+    rows.sort_unstable();
+    assert!(
+        rows.into_iter()
+            .eq((0..LEN as u128).filter(|raw| matches!(raw % 4, 0 | 3)).map(|raw| (raw, raw % 4 == 3)))
+    );
 }
