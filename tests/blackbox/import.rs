@@ -11,6 +11,7 @@ use std::process::{Output, Stdio};
 use gyre_rdb::{RdbWriter, Value, dump};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::paged::{MEMORY_FLAGS, assert_bounded_memory, incompressible_value};
 use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, node::gyre};
 
 /// The path of a dump written by `redis-server`; see `rdb/testdata/make.py`.
@@ -393,4 +394,16 @@ fn expire_gt_in_a_log_extends_an_absolute_expiry_time_and_scripts_cause_a_warnin
     expect_success(&output);
     assert!(String::from_utf8_lossy(&output.stderr).contains("the file contains scripts"));
     assert!((1..=1_000).contains(&cluster.client(0).run("TTL k").integer()));
+}
+
+#[test]
+fn many_medium_collections_are_imported_in_bounded_memory() {
+    let cluster = Cluster::start_with(1, &MEMORY_FLAGS);
+    let field = |number: usize| (number.to_string().into_bytes(), incompressible_value(number).into_bytes());
+    let payload = dump(&Value::Hash((0..900).map(field).collect()));
+    let mut rdb_file = RdbWriter::new(Vec::new(), gyre_rdb::Dialect::Redis).unwrap();
+    (0..60).for_each(|key| rdb_file.add_entry(0, key.to_string().as_bytes(), None, &payload).unwrap());
+    expect_success(&import_content(&cluster, &rdb_file.finish().unwrap(), &[]));
+    assert_eq!(cluster.client(0).run("HLEN 59"), Reply::Integer(900));
+    assert_bounded_memory(&cluster);
 }

@@ -20,7 +20,9 @@ use crate::operator::status::{CliError, NodeClient};
 const CONNECTIONS: usize = 8;
 /// A batch is full once it has this many keys, or [`BATCH_BYTES`] bytes of commands.
 const BATCH_KEYS: usize = 256;
-const BATCH_BYTES: usize = 1 << 20;
+const BATCH_BYTES: usize = 128 << 10;
+/// Larger batches are written one at a time, because a node needs several times the size of each one in memory.
+const CONCURRENT_BATCH_BYTES_MAX: usize = 2 * BATCH_BYTES;
 /// Maximum number of attempts to write a batch. The pause between attempts grows by [`BACKOFF_STEP`] each
 /// time, so the pauses total 45 seconds.
 const ATTEMPTS_MAX: u32 = 10;
@@ -66,12 +68,14 @@ impl Sink {
     pub fn open(target: &NodeClient, keep_existing: bool) -> Result<Sink, ImportError> {
         // The queue is bounded, so the thread that reads the source blocks if the writer threads fall behind.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);
-        let (batches, summary) = (Arc::new(Mutex::new(batches)), Arc::default());
+        let (batches, summary, large_batch_lock) =
+            (Arc::new(Mutex::new(batches)), Arc::default(), Arc::default());
 
         for _ in 0..CONNECTIONS {
-            let (batches, summary) = (Arc::clone(&batches), Arc::clone(&summary));
+            let (batches, summary, large_batch_lock) =
+                (Arc::clone(&batches), Arc::clone(&summary), Arc::clone(&large_batch_lock));
             let mut writer = BatchWriter { target: target.clone(), connection: connect(target)?, summary };
-            thread::spawn(move || writer.run(&batches));
+            thread::spawn(move || writer.run(&batches, &large_batch_lock));
         }
         Ok(Sink { keep_existing, batch: Batch::default(), queue, failures: mpsc::channel(), summary })
     }
@@ -189,10 +193,11 @@ struct BatchWriter {
 }
 
 impl BatchWriter {
-    fn run(&mut self, batches: &Mutex<Receiver<QueuedBatch>>) {
+    fn run(&mut self, batches: &Mutex<Receiver<QueuedBatch>>, large_batch_lock: &Mutex<()>) {
         loop {
             let next_batch = batches.lock().recv();
             let Ok((batch, failures)) = next_batch else { return };
+            let _guard = (batch.commands.len() > CONCURRENT_BATCH_BYTES_MAX).then(|| large_batch_lock.lock());
             let mut attempts = 1;
             while let Err(error) = self.write(&batch, attempts > 1) {
                 if attempts == ATTEMPTS_MAX {
