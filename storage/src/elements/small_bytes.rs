@@ -3,10 +3,10 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Maximum length of inline content. It is enough for a hash field with a short value, or a sorted set member
-/// with its score. Together with one byte for the length and one for the enum tag, this makes a [`SmallBytes`]
-/// exactly 40 bytes long, so it needs no padding.
-const INLINE_BYTES_MAX: usize = 38;
+/// Maximum length of inline content. It is enough for a hash field with a 32-byte value and its attributes, or a
+/// sorted set member with its score. Together with one byte for the length and one for the enum tag, this makes a
+/// [`SmallBytes`] exactly 48 bytes long, so it needs no padding.
+const INLINE_BYTES_MAX: usize = 46;
 
 /// Bytes that are cheap to clone. Short content is stored inline, so cloning it does not touch the heap. Long
 /// content is reference-counted.
