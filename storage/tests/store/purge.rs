@@ -571,7 +571,7 @@ fn a_large_collection_is_purged_in_small_batches(disk: &Disk) {
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
     let (write_count, step) = (store.write_count(), purge(&store, b"k"));
     assert!(step.rows_purged >= LEN / 2 && step.keys_skipped == 0, "{step:?}");
-    assert!(store.write_count() - write_count >= (step.rows_purged / 10_000) as u64 + 1);
+    assert!(store.write_count() - write_count > (step.rows_purged / 10_000) as u64);
     let record = store.load(KeyRef::new(0, b"k")).unwrap().into_resident().unwrap();
     let mut rows =
         Vec::from_iter(record.elements().unwrap().rows().map(|(id, _, content)| (id.raw, content.is_some())));
