@@ -255,12 +255,9 @@ fn a_transaction_or_script_that_exceeds_the_budget_fails_as_a_whole() {
     let mut client = cluster.client(0);
     assert_eq!(client.run(&format!("SETRANGE big {} x", 16 * MIB)), integer_reply(16 * MIB + 1));
     assert_eq!(client.call(&[b"SET", b"plain", &vec![b'x'; 16 * MIB]]), Reply::ok());
-    // Copies of a chunked string are bulk writes, which are limited by the number of temporary files instead.
-    for (command, error) in
-        [("GET plain", "OOM"), ("COPY plain copy{}", "OOM"), ("COPY big copy{}", "MISCONF")]
-    {
+    for command in ["GET plain", "COPY plain copy{}"] {
         let commands = (0..1_000).map(|index| command.replace("{}", &index.to_string()));
-        assert_fails(&transaction(&mut client, ["SET marker 1".into()].into_iter().chain(commands)), error);
+        assert_fails(&transaction(&mut client, ["SET marker 1".into()].into_iter().chain(commands)), "OOM");
     }
     for call in ["'set', 'k' .. i", "'publish', 'channel'"] {
         let body = format!("local s = string.rep('x', 2^24) for i = 1, 100 do redis.pcall({call}, s) end");
@@ -273,6 +270,9 @@ fn a_transaction_or_script_that_exceeds_the_budget_fails_as_a_whole() {
         let script = format!("for i = 1, 24 do redis.call('copy', '{key}', 'copy', 'replace') end return 1");
         assert_eq!(eval(&mut client, &script), Reply::Integer(1));
     }
+    // Nor do copies of a chunked string, which are bulk writes.
+    let copies = transaction(&mut client, (0..300).map(|index| format!("COPY big copy{index}")));
+    assert_eq!(copies.array(), vec![Reply::Integer(1); 300]);
     assert_memory_bounded(&cluster.nodes[0]);
 }
 
