@@ -49,7 +49,7 @@ pub use id::{ElementId, ElementKind};
 pub use increments::Increment;
 pub(crate) use loader::ElementLoader;
 pub(crate) use page::{Page, PageId, PageSink, PageSource};
-pub use page::{with_cached_pages, with_page_reads, with_scan_limit};
+pub use page::{count_lookups, with_cached_pages, with_page_reads, with_scan_limit};
 pub use patch::{Patch, PatchedElement};
 use pending_index::PendingIndex;
 pub use pending_index::{PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, PendingListId};

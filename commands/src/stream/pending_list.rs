@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::{
     Element, ElementId, PENDING_MS_BITS, PENDING_SEQUENCE_BITS, PendingList, PendingListId, SHARED_RANK,
-    varint,
+    count_lookups, varint,
 };
 use itertools::Itertools;
 
@@ -97,7 +97,12 @@ impl PendingEntry {
 }
 
 impl Group {
+    /// The number of [released](PendingEntry::is_released) entries. They are scanned only if they share their list with
+    /// a consumer whose name is empty.
     pub(super) fn released_count(&self, key: &KeyView) -> usize {
+        if self.consumer(key, b"").is_none() {
+            return self.pending_counts(key).get(&b""[..]).copied().unwrap_or(0);
+        }
         self.pending_of(key, b"", Id::ZERO).filter(PendingEntry::is_released).count()
     }
 
@@ -183,6 +188,7 @@ impl Group {
 
     /// The elements that are stored for the entry `id` under any rank, including stale ones.
     fn stored_for(&self, key: &KeyView, id: Id) -> impl Iterator<Item = PendingEntry> {
+        count_lookups(1);
         let first_element_id = self.pending_element_id(id, 0);
         key.iter(KIND, key.index_of(first_element_id))
             .take_while(move |element| element.id.raw >> RANK_BITS == first_element_id.raw >> RANK_BITS)

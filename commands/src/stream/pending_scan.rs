@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, Version};
+use gyre_storage::{Element, Version, count_lookups};
 
 use super::id::Id;
 use super::pending_list::PendingEntry;
@@ -15,6 +15,8 @@ use crate::range_reply::RangeFormat;
 
 /// The number of entries after which a scan releases the pages that it has read.
 const BATCH_LEN_MAX: usize = 256;
+/// Listing this many entries takes about as long as one lookup.
+const ENTRIES_PER_LOOKUP: usize = 8;
 
 /// Lists the ID, the consumer, the time and the delivery count of each [`reply_item`].
 pub(super) const WITH_CONSUMER: RangeFormat =
@@ -39,6 +41,7 @@ pub(super) fn scan_pending(
             Some(consumer) => Vec::from_iter(group.pending_of(key, consumer, start_id).take(batch_len + 1)),
             None => Vec::from_iter(group.all_pending(key, start_id).take(batch_len + 1)),
         });
+        count_lookups(batch.len() / ENTRIES_PER_LOOKUP);
         next_id = batch.get(batch_len).map(|pending| pending.id);
         batch.truncate(batch_len);
         Some(batch)

@@ -104,7 +104,7 @@ enum Access {
 
 thread_local! {
     static ACCESS: Cell<Access> = const { Cell::new(Access::Unguarded) };
-    /// What remains of the limit of [`with_scan_limit`].
+    /// What remains of the limit of [`with_scan_limit`], in lookups.
     static SCAN_BUDGET: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
@@ -147,11 +147,14 @@ struct ScanLimitExceeded;
 
 /// A leaf of a paged collection counts as this many resident leaves toward a scan limit.
 const STORED_LEAF_COST: usize = 8;
+/// Scanning a resident leaf takes about as long as this many lookups.
+const LOOKUPS_PER_LEAF: usize = 4;
 
 /// Runs `work`, but abandons it and returns `None` if its [scans](super::ElementScan) visit more than `leaves_max`
-/// leaves, each of up to 63 elements. This bounds the time that a command spends on an event loop.
+/// leaves, each of up to 63 elements, or if it [reports](count_lookups) the equivalent in lookups. This bounds the time
+/// that a command spends on an event loop.
 pub fn with_scan_limit<R>(leaves_max: usize, work: impl FnOnce() -> R) -> Option<R> {
-    let outer_budget = SCAN_BUDGET.replace(Some(leaves_max));
+    let outer_budget = SCAN_BUDGET.replace(Some(leaves_max * LOOKUPS_PER_LEAF));
     let result = catch_unwind(AssertUnwindSafe(work));
     SCAN_BUDGET.set(outer_budget);
     result
@@ -163,8 +166,14 @@ pub fn with_scan_limit<R>(leaves_max: usize, work: impl FnOnce() -> R) -> Option
 
 /// Counts a leaf that a scan is about to visit. Unwinds if that exceeds the limit of [`with_scan_limit`].
 pub(super) fn count_scanned_leaf(is_paged: bool) {
+    count_lookups(LOOKUPS_PER_LEAF * if is_paged { STORED_LEAF_COST } else { 1 });
+}
+
+/// Counts work that a scan does for individual elements, which can take far longer than visiting their leaves. Unwinds
+/// if that exceeds the limit of [`with_scan_limit`], and does nothing outside of that function.
+pub fn count_lookups(count: usize) {
     if let Some(budget) = SCAN_BUDGET.get() {
-        let remaining = budget.checked_sub(if is_paged { STORED_LEAF_COST } else { 1 });
+        let remaining = budget.checked_sub(count);
         SCAN_BUDGET.set(remaining.or_else(|| resume_unwind(Box::new(ScanLimitExceeded))));
     }
 }

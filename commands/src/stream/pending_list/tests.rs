@@ -4,6 +4,7 @@ use gyre_storage::{Elements, Hlc, Patch, UnixMillis, Version};
 use proptest::prelude::*;
 
 use super::super::delivery_history::DeliveryHistory;
+use super::super::pending_scan::scan_pending;
 use super::super::state::GROUP_SHIFT;
 use super::*;
 use crate::testing::run;
@@ -149,5 +150,37 @@ fn commands_do_not_visit_pending_entries_that_they_do_not_return() {
             assert!(usage.count_total < PENDING_COUNT / 5, "{line}: {usage:?}");
             assert!(usage.bytes_total < PENDING_COUNT * 40, "{line}: {usage:?}");
         }
+    }
+}
+
+#[test]
+fn released_entries_are_counted_without_visiting_them() {
+    const PENDING_COUNT: u64 = 5_000;
+    let mut replica = stream_with_pending(1, PENDING_COUNT);
+    let ids = (1..=PENDING_COUNT).join(" ");
+    replica.run(1, &format!("xnack s g fail ids {PENDING_COUNT} {ids}"));
+    let key = replica.view(1);
+    let group = Group::find(&key, b"g").unwrap();
+    assert_eq!(gyre_storage::with_scan_limit(16, || group.released_count(&key) as u64), Some(PENDING_COUNT));
+}
+
+#[test]
+fn a_trim_that_skips_many_pending_entries_leaves_the_event_loop() {
+    for (pending_count, expected) in
+        [(1_000, Ok(gyre_protocol::Reply::Integer(0))), (20_000, Err(CommandError::NeedsOffload))]
+    {
+        let replica = stream_with_pending(1, pending_count);
+        assert_eq!(run(&mut replica.view(1), "xtrim maxlen 0 acked"), expected);
+    }
+}
+
+#[test]
+fn listing_pending_entries_counts_toward_the_scan_limit() {
+    let key = stream_with_pending(1, 5_000).view(1);
+    let group = Group::find(&key, b"g").unwrap();
+    for consumer in [None, Some(b"busy")] {
+        let list = |count| scan_pending(&key, &group, consumer, Id::ZERO).take(count).count();
+        assert_eq!(gyre_storage::with_scan_limit(64, || list(100)), Some(100));
+        assert_eq!(gyre_storage::with_scan_limit(64, || list(usize::MAX)), None);
     }
 }
