@@ -3,7 +3,7 @@
 //! Element IDs hash into *buckets*. A bucket's digest is the sum of the hashes of its elements. The replicas
 //! exchange only the elements of the buckets whose digests differ. The number of buckets is chosen so that
 //! all digests together take about as many bytes as the rows of one bucket. Repairing one differing element
-//! in a collection of *n* elements then transfers about 60 √*n* bytes.
+//! in a collection of *n* bytes then transfers about 8 √*n* bytes.
 
 use super::{ElementId, hash_element, hash_id};
 use crate::version::Version;
@@ -11,8 +11,8 @@ use crate::version::Version;
 /// Maximum number of buckets. With more buckets, sending the additional digests would take more bytes than
 /// the smaller buckets would save.
 pub const DIGEST_BUCKETS_MAX: usize = 1 << 14;
-/// Approximate size of a row, as a multiple of the size of a digest.
-const ROW_SIZE_IN_DIGESTS: usize = 8;
+/// Approximate size of a row in a message, without its content.
+const ROW_OVERHEAD_BYTES: usize = 48;
 
 /// One digest per bucket. The number of buckets is a power of two, so that two replicas can compare their
 /// digests even if they use different numbers of buckets. The longer list is then reduced to the length of
@@ -56,7 +56,8 @@ impl BucketDiff {
 /// Builds the bucket digests of a collection.
 pub(crate) struct BucketDigestsBuilder {
     digests: Vec<u64>,
-    row_count: usize,
+    /// Approximate size of all rows.
+    bytes: usize,
     /// The newest of all element tombstones in the collection. The digests include this tombstone so that
     /// replicas can detect a difference even if all elements have been deleted. Like the digest of the whole
     /// key, the bucket digests ignore all older tombstones.
@@ -65,13 +66,13 @@ pub(crate) struct BucketDigestsBuilder {
 
 impl BucketDigestsBuilder {
     pub(crate) fn new() -> BucketDigestsBuilder {
-        BucketDigestsBuilder { digests: vec![0; DIGEST_BUCKETS_MAX], row_count: 0, newest_tombstone: None }
+        BucketDigestsBuilder { digests: vec![0; DIGEST_BUCKETS_MAX], bytes: 0, newest_tombstone: None }
     }
 
-    /// Adds the newest row of the element `id`. `is_live` is false if that row is a tombstone.
-    pub(crate) fn add_row(&mut self, id: ElementId, version: Version, is_live: bool) {
-        self.row_count += 1;
-        if is_live {
+    /// Adds the newest row of the element `id`. `content` is `None` if that row is a tombstone.
+    pub(crate) fn add_row(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) {
+        self.bytes += ROW_OVERHEAD_BYTES + content.map_or(0, <[u8]>::len);
+        if content.is_some() {
             self.add_to_bucket(id, version);
         } else {
             self.newest_tombstone = self.newest_tombstone.max(Some((version, id)));
@@ -83,7 +84,7 @@ impl BucketDigestsBuilder {
             self.add_to_bucket(id, version);
         }
         let bucket_count =
-            (self.row_count * ROW_SIZE_IN_DIGESTS).isqrt().next_power_of_two().min(DIGEST_BUCKETS_MAX);
+            (self.bytes / size_of::<u64>()).isqrt().next_power_of_two().min(DIGEST_BUCKETS_MAX);
         BucketDigests(fold_digests(&self.digests, bucket_count).collect())
     }
 
@@ -105,4 +106,26 @@ fn fold_digests(digests: &[u64], bucket_count: usize) -> impl Iterator<Item = u6
 fn bucket_of(id: ElementId, bucket_count: usize) -> usize {
     // The remainder is less than `bucket_count`, so it fits in a `usize`.
     usize::try_from(hash_id(id) % bucket_count.max(1) as u64).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::elements::ElementKind;
+
+    #[test]
+    fn a_few_hundred_removals_from_a_collection_of_large_values_select_a_small_part_of_it() {
+        const LEN: u32 = 30_000;
+        let id = |number: u32| ElementId::from_name(ElementKind::Hash, &number.to_be_bytes());
+        let digests = |removed_count| {
+            let mut builder = BucketDigestsBuilder::new();
+            for number in 0..LEN {
+                builder.add_row(id(number), Version::ZERO, (number >= removed_count).then_some(&[0; 3_000]));
+            }
+            builder.finish()
+        };
+        let diff = digests(0).diff(&digests(600));
+        let selected_count = (0..LEN).filter(|number| diff.covers(id(*number))).count();
+        assert!((600..6_000).contains(&selected_count), "{selected_count} of {LEN} elements");
+    }
 }

@@ -50,7 +50,7 @@ impl Store {
             IncludeStrings::None,
             ElementId::FIRST,
             |id, version, content| {
-                bucket_digests.add_row(id, version, content.is_some());
+                bucket_digests.add_row(id, version, content);
                 ElementAction::Skip
             },
         )?;
