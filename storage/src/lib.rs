@@ -52,7 +52,7 @@ pub use elements::{
     Element, ElementId, ElementKind, ElementScan, Elements, FieldAttributes, Increment, LIST_MIDDLE,
     ListSide, ObservedWrites, PENDING_MS_BITS, PENDING_SEQUENCE_BITS, Patch, PatchedElement, PendingList,
     PendingListId, RANK_SHIFT, SHARED_RANK, ScoreIndex, SharedSpillFile, Sorter, StreamTrim, WriteOrigin,
-    encode_score, outer_position, with_cached_pages, with_page_reads, with_scan_limit,
+    count_lookups, encode_score, outer_position, with_cached_pages, with_page_reads, with_scan_limit,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
@@ -62,7 +62,7 @@ pub use expiry_log::{ExpiredKey, ExpiryLog};
 pub use hints::{Hint, HintCounts, HintExpiryPass, HintStats};
 pub use key::{KeyRef, Projection, REPEATED_NAME_BYTES_MAX, SLOTS, Slot, repeated_name_bytes};
 pub use key_counts::KeyCount;
-pub use options::{Compression, FsyncPolicy, Memtable, StoreOptions};
+pub use options::{Compression, FsyncPolicy, StoreOptions};
 pub use purge::GcWatermark;
 pub use record::{
     CounterCell, LiveSibling, Record, RecordBuilder, Register, SiblingCell, SiblingState, ValueView,

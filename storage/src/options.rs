@@ -24,17 +24,6 @@ pub enum FsyncPolicy {
     No,
 }
 
-/// The memtable implementation, which holds rows until they are flushed to SST files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Memtable {
-    /// Gyre's own memtable (`storage/memtable`), which sorts rows into buckets by ring position. An insert
-    /// takes half as long as with [`Memtable::SkipList`].
-    #[default]
-    Buckets,
-    /// RocksDB's built-in default memtable, a skip list.
-    SkipList,
-}
-
 /// The compression algorithm of the last level of SST files, which holds about nine tenths of the data. The other
 /// levels are rewritten often, and always use LZ4.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,8 +44,6 @@ pub struct StoreOptions {
     pub fsync: FsyncPolicy,
     /// The amount of row data that is buffered in memtables before it is flushed to an SST file.
     pub memtable_bytes: usize,
-    /// The memtable implementation.
-    pub memtable: Memtable,
     /// Applies to files that are written from now on. Files with any compression can be read.
     pub compression: Compression,
     /// Size of the cache for SST file blocks.
@@ -99,7 +86,6 @@ impl StoreOptions {
             dir: dir.into(),
             fsync: FsyncPolicy::EverySecond,
             memtable_bytes: 64 << 20,
-            memtable: Memtable::default(),
             compression: Compression::default(),
             block_cache_bytes: 128 << 20,
             row_cache_bytes: 384 << 20,

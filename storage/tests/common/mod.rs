@@ -15,7 +15,7 @@ use gyre_storage::{
 };
 
 /// Generates the tests of the *contract* that all engines must fulfill. Each of the named functions takes a
-/// [`Disk`], and is run on the in-memory engine and on RocksDB with each kind of memtable.
+/// [`Disk`], and is run on the in-memory engine and on RocksDB.
 #[allow(unused_macros, reason = "each test binary uses only some helpers")]
 macro_rules! contract {
     ($($test:ident),* $(,)?) => {
@@ -26,10 +26,6 @@ macro_rules! contract {
         mod rocks {
             $(#[test] fn $test() { super::$test(&super::Disk::rocks()); })*
         }
-        #[cfg(feature = "rocksdb")]
-        mod rocks_with_skip_list {
-            $(#[test] fn $test() { super::$test(&super::Disk::rocks_with(gyre_storage::Memtable::SkipList)); })*
-        }
     };
 }
 #[allow(unused_imports, reason = "each test binary uses only some helpers")]
@@ -39,7 +35,7 @@ pub(crate) use contract;
 pub(crate) enum Disk {
     Memory(MemoryDisk),
     #[cfg(feature = "rocksdb")]
-    Rocks(tempfile::TempDir, gyre_storage::Memtable),
+    Rocks(tempfile::TempDir),
 }
 
 impl Disk {
@@ -49,12 +45,7 @@ impl Disk {
 
     #[cfg(feature = "rocksdb")]
     pub(crate) fn rocks() -> Disk {
-        Disk::rocks_with(gyre_storage::Memtable::default())
-    }
-
-    #[cfg(feature = "rocksdb")]
-    pub(crate) fn rocks_with(memtable: gyre_storage::Memtable) -> Disk {
-        Disk::Rocks(tempfile::tempdir().unwrap(), memtable)
+        Disk::Rocks(tempfile::tempdir().unwrap())
     }
 
     /// Simulates a crash; call it after closing every store on the disk. On an in-memory disk, this is a
@@ -83,9 +74,7 @@ impl Disk {
         match self {
             Disk::Memory(disk) => Store::open_memory(disk, &options),
             #[cfg(feature = "rocksdb")]
-            Disk::Rocks(dir, memtable) => {
-                Store::open(&StoreOptions { dir: dir.path().to_path_buf(), memtable: *memtable, ..options })
-            }
+            Disk::Rocks(dir) => Store::open(&StoreOptions { dir: dir.path().to_path_buf(), ..options }),
         }
     }
 }

@@ -381,7 +381,7 @@ fn opening_a_store_twice_fails_on_rocksdb_but_succeeds_on_the_memory_engine(disk
             assert_eq!(value(&second_open.unwrap(), b"k").as_deref(), Some(&b"v"[..]));
         }
         #[cfg(feature = "rocksdb")]
-        (Disk::Rocks(dir, _), second_open) => {
+        (Disk::Rocks(dir), second_open) => {
             let error = second_open.unwrap_err();
             assert_eq!(error, gyre_storage::StorageError::InUse { dir: dir.path().to_path_buf() });
             assert!(error.to_string().contains("in use by another process"));

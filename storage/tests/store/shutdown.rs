@@ -61,7 +61,7 @@ fn a_corrupt_or_truncated_state_is_ignored() {
     for corrupt in corruptions {
         let disk = Disk::rocks();
         write_and_shut_down(&disk.open());
-        let Disk::Rocks(dir, _) = &disk else { unreachable!() };
+        let Disk::Rocks(dir) = &disk else { unreachable!() };
         let path = dir.path().join("SAVED-STATE");
         let mut bytes = fs::read(&path).unwrap();
         corrupt(&mut bytes);

@@ -14,7 +14,7 @@ use super::memtable::bucketed_memtable_options;
 use crate::encode::key_prefix_of;
 use crate::family::Family;
 use crate::flush_version::FlushVersions;
-use crate::options::{Compression, Memtable, StoreOptions};
+use crate::options::{Compression, StoreOptions};
 use crate::superseded::SupersededFilter;
 
 /// Bloom filter bits per key, for a false positive rate of about 0.1%. The rate must be low, because a read
@@ -67,7 +67,6 @@ const LOG_FILES_MAX: usize = 4;
 pub(super) struct Tuning {
     pub(super) database_options: Options,
     pub(super) memtable_bytes: usize,
-    memtable: Memtable,
     /// See [`base_family_options`].
     base_options: Options,
     flush_versions: FlushVersions,
@@ -79,7 +78,6 @@ impl Tuning {
         Tuning {
             database_options: database_options(options),
             memtable_bytes,
-            memtable: options.memtable,
             base_options: base_family_options(options),
             flush_versions,
         }
@@ -179,10 +177,7 @@ impl Tuning {
     fn common_options(&self, bytes_per_memtable: usize, position_bits: u32) -> Options {
         let mut options = self.base_options.clone();
         set_memtable_size(&mut options, bytes_per_memtable);
-        match self.memtable {
-            Memtable::Buckets => bucketed_memtable_options(options, bytes_per_memtable, position_bits),
-            Memtable::SkipList => options,
-        }
+        bucketed_memtable_options(options, bytes_per_memtable, position_bits)
     }
 }
 
@@ -244,8 +239,8 @@ fn database_options(options: &StoreOptions) -> Options {
     database_options.create_missing_column_families(true);
     database_options.set_max_background_jobs(saturating_i32(options.background_jobs.max(2)));
     database_options.set_max_open_files(saturating_i32(options.open_sst_files_max));
-    // Gyre's own memtable (`Memtable::Buckets`) supports only one writer at a time.
-    database_options.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
+    // Gyre's own memtable (`storage/memtable`) supports only one writer at a time.
+    database_options.set_allow_concurrent_memtable_write(false);
     // A crash or power failure can leave a partly written record only at the end of the write-ahead log. Any
     // other invalid record is corruption.
     database_options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
