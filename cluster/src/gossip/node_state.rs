@@ -135,7 +135,6 @@ impl NodeState {
             is_incomplete: read(entries, kind::IS_INCOMPLETE)?,
             topology_fingerprint: read(entries, kind::TOPOLOGY)?,
             oldest_hint_at: read(entries, kind::OLDEST_HINT)?,
-            // Older versions of Gyre do not publish this entry.
             hint_targets: hint_targets(entries).unwrap_or_default(),
             retention_floor: read(entries, kind::RETENTION_FLOOR).flatten(),
             expiry_votes: read(entries, kind::EXPIRY_VOTES)

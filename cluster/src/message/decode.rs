@@ -226,13 +226,8 @@ fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, DecodeError>
         kind::PING => Message::Ping { nonce: reader.u64()? },
         kind::PONG => {
             let nonce = reader.u64()?;
-            let reading = match reader.is_empty() {
-                true => None,
-                false => Some(ClockReading {
-                    wall_us: reader.u64()?,
-                    cluster_time_us: reader.option(Reader::u64)?,
-                }),
-            };
+            let reading =
+                ClockReading { wall_us: reader.u64()?, cluster_time_us: reader.option(Reader::u64)? };
             Message::Pong { nonce, reading }
         }
         kind::STORE_HINT => {

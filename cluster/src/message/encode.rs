@@ -222,10 +222,8 @@ impl Message<'_> {
             Message::Ping { nonce } => put_header(out, kind::PING, RequestId(*nonce)),
             Message::Pong { nonce, reading } => {
                 put_header(out, kind::PONG, RequestId(*nonce));
-                if let Some(reading) = reading {
-                    put_u64(out, reading.wall_us);
-                    wire::put_option(out, reading.cluster_time_us, put_u64);
-                }
+                put_u64(out, reading.wall_us);
+                wire::put_option(out, reading.cluster_time_us, put_u64);
             }
             Message::StoreHint { target, key, missed_version } => {
                 out.push(kind::STORE_HINT);

@@ -489,8 +489,8 @@ pub enum Message<'a> {
     Pong {
         /// The nonce of the ping.
         nonce: u64,
-        /// The sender's clock; `None` if the sender runs an older version of Gyre.
-        reading: Option<ClockReading>,
+        /// The sender's clock.
+        reading: ClockReading,
     },
     /// From now on, the sending worker chooses the replicas for its requests on this link from the ring of
     /// this epoch or a later one.

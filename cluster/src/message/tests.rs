@@ -299,7 +299,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         }
         _ => {
             let reading = ClockReading { wall_us: number.wrapping_mul(3), cluster_time_us: *optional_number };
-            Message::Pong { nonce: *number, reading: (*flag).then_some(reading) }
+            Message::Pong { nonce: *number, reading }
         }
     });
 }

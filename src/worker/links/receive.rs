@@ -396,15 +396,13 @@ fn process_clock_message(
     match message.map_err(|error| error.to_string())? {
         Message::Pong { nonce, reading } => {
             tick.node.peers.record_pong(peer.identity.node, peer.identity.instance_id, MonoMicros(nonce));
-            if let Some(reading) = reading {
-                let (peer, sent_at, hlc) = (peer.identity.node, MonoMicros(nonce), incoming.hlc);
-                tick.node.notify_control(ControlInput::ClockReading { peer, sent_at, reading, hlc });
-            }
+            let (peer, sent_at, hlc) = (peer.identity.node, MonoMicros(nonce), incoming.hlc);
+            tick.node.notify_control(ControlInput::ClockReading { peer, sent_at, reading, hlc });
         }
         Message::Ping { nonce } => {
             if let LinkKind::Inbound(link) = link_kind {
                 let reading = tick.node.clock.reading(tick.node.now().mono, wall_us());
-                tick.shell.respond(link, &Message::Pong { nonce, reading: Some(reading) });
+                tick.shell.respond(link, &Message::Pong { nonce, reading });
             }
         }
         _ => {}

@@ -441,7 +441,7 @@ impl Node {
                 );
             }
             Message::Ping { nonce } => self.reply_to_clock_probe(env, packet, nonce),
-            Message::Pong { nonce, reading: Some(reading) } => {
+            Message::Pong { nonce, reading } => {
                 let (peer, sent_at, hlc) = (node_id(from), MonoMicros(nonce), packet.clock);
                 self.step_control(env, ControlInput::ClockReading { peer, sent_at, reading, hlc });
             }

@@ -59,7 +59,7 @@ impl Node {
         let now = env.queue.now();
         let wall_us = self.clock.read_us(now);
         let Some(Process { hlc, .. }) = &self.process else { return };
-        let reading = Some(hlc.reading(MonoMicros(now), wall_us));
+        let reading = hlc.reading(MonoMicros(now), wall_us);
         let Env { queue, random, network, .. } = env;
         let link = Network::reply_link_id(packet);
         network.respond(queue, random, self.index, link, &Message::Pong { nonce, reading }, hlc.latest());
