@@ -32,7 +32,7 @@ use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
 use expiry::ValidityInterval;
-use spill::Spiller;
+use spill::SpillState;
 
 pub(crate) use remote::serve_remote_key;
 pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary};
@@ -159,7 +159,7 @@ pub struct Attempt<S> {
     /// See [`CommitRequest::uncached_bytes`](gyre_cluster::coordinator::CommitRequest::uncached_bytes).
     pub(crate) uncached_bytes: Cell<usize>,
     long_steps: RefCell<Vec<Duration>>,
-    spiller: Spiller,
+    spill_state: SpillState,
 }
 
 impl<S: Default> Attempt<S> {
@@ -180,7 +180,7 @@ impl<S: Default> Attempt<S> {
             is_large: Cell::new(false),
             uncached_bytes: Cell::new(0),
             long_steps: RefCell::default(),
-            spiller: Spiller::default(),
+            spill_state: SpillState::default(),
         }
     }
 
@@ -189,7 +189,7 @@ impl<S: Default> Attempt<S> {
     pub(crate) fn begin_transaction(&self, now: Now) {
         self.started_at.set(Now { wall: now.wall.max(self.started_at().wall), ..now });
         self.validity.update(ValidityInterval::for_next_transaction);
-        self.spiller.retained_write_bytes.set(self.write_set.borrow().memory_bytes());
+        self.spill_state.retained_write_bytes.set(self.write_set.borrow().memory_bytes());
     }
 
     /// Interrupts the attempt if the running transaction has [missed an expiry](expiry).
@@ -423,7 +423,7 @@ impl<S: Default> Attempt<S> {
             Outcome::Record(record) if was_cached => self.add_to_read_set(host, key, record),
             Outcome::Record(record) => {
                 self.uncached_bytes.update(|bytes| bytes + record.unpaged_bytes());
-                self.add_to_read_set(host, key, self.spiller.admit(host, record).await);
+                self.add_to_read_set(host, key, self.spill_state.admit(host, record).await);
             }
             Outcome::Failed(Failure::LargeCollection) if !is_local && self.may_move => {
                 self.interrupt(Interruption::RemoteCollection(KeyBuf::of(key)));

@@ -18,4 +18,4 @@ mod write_set;
 pub(crate) use dependencies::Dependencies;
 pub(crate) use intent::{BulkPart, ExpiryAccess};
 pub use intent::{Intent, TransactionId, TransactionMembers, TransactionPart};
-pub use write_set::{Evaluation, EvaluationCache, Spill, WriteSet, WriteSetEnv};
+pub use write_set::{Evaluation, EvaluationCache, SpillTask, WriteSet, WriteSetEnv};

@@ -24,7 +24,7 @@ use crate::topology::DatabaseRange;
 
 pub use evaluation_cache::EvaluationCache;
 pub use remote::Evaluation;
-pub use spill::Spill;
+pub use spill::SpillTask;
 
 /// A transaction's read set as well as its write set. For each key that the transaction has read or written,
 /// it holds the record as first read, and the record with the transaction's own writes applied.

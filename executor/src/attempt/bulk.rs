@@ -40,14 +40,14 @@ impl<S: Default> Attempt<S> {
         let version = self.add_rows(host, key, &write.leading_rows).ok_or(INTERRUPTED)?;
         let (owned_key, writer_id) =
             (KeyBuf::of(key), host.inspect(|core| core.writer_id(key, self.read_level.consistency.scope())));
-        let file = self.spiller.chunk_file.take();
+        let file = self.spill_state.chunk_file.take();
         let written = self.offload(host, move |space| {
             let mut file = file.map_or_else(|| ChunkFile::create(space), Ok)?;
             let (change, elements) = (write.change, write.into_elements(writer_id, version));
             Ok((BulkRows::write(&mut file, owned_key.key(), version, change, elements)?, file))
         });
         let (rows, file) = written.await.ok_or(INTERRUPTED)?;
-        self.spiller.chunk_file.set(Some(file));
+        self.spill_state.chunk_file.set(Some(file));
         self.write_set.borrow_mut().add_bulk_rows(key, rows);
         // Commands expect a summary only in place of a collection.
         let is_string =

@@ -124,7 +124,7 @@ impl<S: Default> Attempt<S> {
         };
         match outcome {
             Outcome::Record(record) => {
-                let record = self.spiller.admit(host, record).await;
+                let record = self.spill_state.admit(host, record).await;
                 self.add_to_read_set(host, key, record.clone());
                 let write_set = &mut *self.write_set.borrow_mut();
                 if write_set.is_remote(key) && !write_set.replace_summary(key, record) {

@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, OnceCell};
 
-use gyre_cluster::transaction::Spill;
+use gyre_cluster::transaction::SpillTask;
 use gyre_storage::{ChunkFile, Record, SharedSpillFile, SpillSpace, StorageError};
 
 use super::bulk::read_pages;
@@ -21,7 +21,7 @@ const SPILLED_WRITE_BYTES_MIN: usize = 4 << 10;
 
 /// The spill files that all keys of an attempt share, and the state that decides when they are used.
 #[derive(Default)]
-pub(super) struct Spiller {
+pub(super) struct SpillState {
     /// The size of the collections that were read and have not been spilled.
     resident_read_bytes: Cell<usize>,
     /// The size of the write set after the last spill, or before the running transaction. It is `usize::MAX` while a
@@ -33,7 +33,7 @@ pub(super) struct Spiller {
     pub(super) chunk_file: Cell<Option<ChunkFile>>,
 }
 
-impl Spiller {
+impl SpillState {
     fn page_file(&self, space: &SpillSpace) -> Option<SharedSpillFile> {
         self.page_file.get_or_init(|| SharedSpillFile::create(space).ok()).clone()
     }
@@ -55,7 +55,7 @@ impl Spiller {
     }
 
     /// Runs `spills` on a disk thread. Returns `None` if that fails.
-    async fn run(&self, host: &impl AttemptHost, mut spills: Vec<Spill>) -> Option<Vec<Spill>> {
+    async fn run(&self, host: &impl AttemptHost, mut spills: Vec<SpillTask>) -> Option<Vec<SpillTask>> {
         let space = host.store().spill_space().clone();
         let (page_file, chunk_file) = (self.page_file(&space)?, self.chunk_file.take());
         let run = move || -> Result<_, StorageError> {
@@ -74,8 +74,11 @@ impl<S: Default> Attempt<S> {
     /// never causes a spill, which would not lower the peak.
     #[inline]
     pub(super) fn is_spill_due(&self, host: &impl AttemptHost) -> bool {
-        let added_bytes =
-            self.write_set.borrow().memory_bytes().saturating_sub(self.spiller.retained_write_bytes.get());
+        let added_bytes = self
+            .write_set
+            .borrow()
+            .memory_bytes()
+            .saturating_sub(self.spill_state.retained_write_bytes.get());
         added_bytes / RESIDENT_BUFFERS_MAX > host.store().spill_space().buffer_bytes()
     }
 
@@ -83,11 +86,11 @@ impl<S: Default> Attempt<S> {
     pub(super) async fn spill_writes(&self, host: &impl AttemptHost<AttemptState = S>) {
         let bytes_min = SPILLED_WRITE_BYTES_MIN.min(host.store().spill_space().buffer_bytes());
         let spills = self.write_set.borrow().plan_spills(bytes_min);
-        self.spiller.retained_write_bytes.set(usize::MAX);
+        self.spill_state.retained_write_bytes.set(usize::MAX);
         if !spills.is_empty()
-            && let Some(spills) = self.spiller.run(host, spills).await
+            && let Some(spills) = self.spill_state.run(host, spills).await
         {
-            self.is_large.update(|is_large| is_large || spills.iter().any(Spill::has_chunks));
+            self.is_large.update(|is_large| is_large || spills.iter().any(SpillTask::has_chunks));
             let write_set = &mut *self.write_set.borrow_mut();
             let old_bytes = write_set.memory_bytes();
             spills.into_iter().for_each(|spill| write_set.finish_spill(spill));
@@ -95,6 +98,6 @@ impl<S: Default> Attempt<S> {
                 self.exceed_limit(error);
             }
         }
-        self.spiller.retained_write_bytes.set(self.write_set.borrow().memory_bytes());
+        self.spill_state.retained_write_bytes.set(self.write_set.borrow().memory_bytes());
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct ElementLoader {
     score_index: ScoreIndex,
     added_members: Sorter,
     removed_members: Sorter,
-    spiller: Spiller,
+    trigger: SpillTrigger,
 }
 
 impl ElementLoader {
@@ -27,8 +27,8 @@ impl ElementLoader {
         let score_index = elements.score_index().clone();
         elements.by_score.take();
         let (added_members, removed_members) = (Sorter::by_score(space), Sorter::by_score(space));
-        let spiller = Spiller { space: space.clone(), added_bytes: 0 };
-        ElementLoader { elements, score_index, added_members, removed_members, spiller }
+        let trigger = SpillTrigger { space: space.clone(), added_bytes: 0 };
+        ElementLoader { elements, score_index, added_members, removed_members, trigger }
     }
 
     /// Like [`Elements::put`].
@@ -40,18 +40,18 @@ impl ElementLoader {
             old_member.into_iter().for_each(|member| self.removed_members.push(member));
             new_member.into_iter().for_each(|member| self.added_members.push(member));
         }
-        if self.spiller.is_due(content.map_or(0, <[u8]>::len), self.elements.resident_bytes()) {
-            self.elements.trees_mut().for_each(|tree| self.spiller.spill(tree));
+        if self.trigger.is_due(content.map_or(0, <[u8]>::len), self.elements.resident_bytes()) {
+            self.elements.trees_mut().for_each(|tree| self.trigger.spill(tree));
         }
     }
 
     pub(crate) fn finish(self) -> Elements {
-        let ElementLoader { mut elements, mut score_index, added_members, removed_members, mut spiller } =
+        let ElementLoader { mut elements, mut score_index, added_members, removed_members, mut trigger } =
             self;
         for (members, is_added) in [(removed_members, false), (added_members, true)] {
             for member in members.sort([]) {
-                if spiller.is_due(member.content.len(), score_index.0.resident_bytes()) {
-                    spiller.spill(&mut score_index.0);
+                if trigger.is_due(member.content.len(), score_index.0.resident_bytes()) {
+                    trigger.spill(&mut score_index.0);
                 }
                 if is_added { score_index.insert(member) } else { score_index.remove(member) }
             }
@@ -64,13 +64,13 @@ impl ElementLoader {
 
 /// Decides when to spill.
 #[derive(Debug)]
-struct Spiller {
+struct SpillTrigger {
     space: SpillSpace,
     /// The size of the rows since the last spill. A tree counts its resident bytes only once it has a page source.
     added_bytes: usize,
 }
 
-impl Spiller {
+impl SpillTrigger {
     fn is_due(&mut self, content_bytes: usize, resident_bytes: usize) -> bool {
         self.added_bytes += ELEMENT_OVERHEAD_BYTES + content_bytes;
         self.added_bytes.max(resident_bytes) > self.space.buffer_bytes().max(SPILL_INTERVAL_BYTES_MIN)

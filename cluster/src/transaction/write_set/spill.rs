@@ -15,10 +15,10 @@ use crate::key::KeyBuf;
 /// written to it. The cost of spilling is then proportional to those rows.
 const COLLECTION_TO_ROWS_RATIO_MAX: usize = 16;
 
-/// The spilling of one key. [`WriteSet::plan_spills`] creates it, a disk thread [runs](Spill::run) it, and
+/// The spilling of one key. [`WriteSet::plan_spills`] creates it, a disk thread [runs](SpillTask::run) it, and
 /// [`WriteSet::finish_spill`] installs its result.
 #[derive(Debug)]
-pub struct Spill {
+pub struct SpillTask {
     key: KeyBuf,
     /// The [state](Entry::state) of the key when the spill was planned.
     state: (StateId, Version),
@@ -31,7 +31,7 @@ pub struct Spill {
     chunks: Option<SpilledBlocks>,
 }
 
-impl Spill {
+impl SpillTask {
     /// Writes to the files. May block, and must be called within [`with_page_reads`](gyre_storage::with_page_reads).
     ///
     /// # Errors
@@ -65,14 +65,14 @@ impl Entry {
         (state_id(&self.current), self.written_rows.newest_version())
     }
 
-    fn plan_spill(&self, bytes_min: usize) -> Option<Spill> {
+    fn plan_spill(&self, bytes_min: usize) -> Option<SpillTask> {
         let row_bytes = self.written_rows.spillable_bytes();
         // A replica evaluates the commands on a remote key, and needs the rows for that.
         if row_bytes + self.copied_page_bytes < bytes_min.max(1) || self.remote_budget_bytes.is_some() {
             return None;
         }
         let total_row_bytes = row_bytes + self.bulk.as_deref().map_or(0, BulkWrites::bytes);
-        Some(Spill {
+        Some(SpillTask {
             key: self.key.clone(),
             state: self.state(),
             current: self.current.clone(),
@@ -86,13 +86,13 @@ impl Entry {
 
 impl WriteSet {
     /// The spills of all keys whose writes take at least `bytes_min` bytes of memory.
-    pub fn plan_spills(&self, bytes_min: usize) -> Vec<Spill> {
+    pub fn plan_spills(&self, bytes_min: usize) -> Vec<SpillTask> {
         self.entries.iter().filter_map(|entry| entry.plan_spill(bytes_min)).collect()
     }
 
     /// Frees the memory of the writes that `spill` has moved to files, unless its key has been written since it was
     /// planned. The spill must have run, and no other spill may have been finished meanwhile.
-    pub fn finish_spill(&mut self, spill: Spill) {
+    pub fn finish_spill(&mut self, spill: SpillTask) {
         let entry = self.entry_mut(spill.key.key());
         if entry.state() != spill.state || entry.remote_budget_bytes.is_some() {
             return;
@@ -131,7 +131,7 @@ mod tests {
         with_page_reads(|| run(write_set, b"k", &Rmw::Collection { commands: &commands })).unwrap().unwrap();
     }
 
-    fn run_spill(write_set: &WriteSet) -> Spill {
+    fn run_spill(write_set: &WriteSet) -> SpillTask {
         let (mut spill, space) = (write_set.plan_spills(1_000).remove(0), &SpillSpace::default());
         spill.run(&SharedSpillFile::create(space).unwrap(), &mut ChunkFile::create(space).unwrap()).unwrap();
         spill
