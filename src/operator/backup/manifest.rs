@@ -42,6 +42,7 @@ pub(super) struct FileEntry {
     /// Distinguishes files with the same name and size.
     stamp: String,
     /// The BLAKE3 hash. RocksDB's own checksums are not enough: it takes some corruptions for the end of a file.
+    /// Absent from a node's list of files, like `object`, because the backup tool fills in both.
     #[serde(default)]
     pub(super) checksum: String,
     /// The name of the file in an archive.
