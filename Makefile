@@ -137,7 +137,7 @@ blackbox: build ## expose real server processes to outages, crashes and maliciou
 	python3 compat/hostile.py --binary $(GYRE)
 	python3 compat/fuzz_commands.py --binary $(GYRE)
 	python3 benches/frameworks.py --binary $(GYRE) --quick
-	python3 benches/applications.py --binary $(GYRE) --quick --systems redis,three --pipelines 16
+	python3 benches/applications.py --binary $(GYRE) --quick --systems redis,three --pipelines 16 --plot $(TARGET)/applications-quick.svg
 
 faults: build ## run every fault scenario, including the long ones, and print the results (network faults need root)
 	$(BLACKBOX) --test faults -- --include-ignored --test-threads 1
@@ -183,7 +183,7 @@ commands: build ## generate docs/compatibility.md, which lists the Redis command
 
 bench: build ## compare Gyre's performance with that of redis-server and Valkey, and produce tables, JSON and a chart
 	python3 benches/side_by_side.py --binary $(GYRE)
-	python3 benches/applications.py --binary $(GYRE)
+	python3 benches/applications.py --binary $(GYRE) --plot $(TARGET)/applications.svg
 	python3 benches/frameworks.py --binary $(GYRE)
 	python3 benches/tails.py --binary $(GYRE)
 	python3 benches/datacenters.py --binary $(GYRE)

@@ -18,7 +18,7 @@ import sys
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from side import measure, systems  # noqa: E402
+from side import measure, report, systems  # noqa: E402
 from side.options import executable, list_of_choices, positive_int, positive_int_list  # noqa: E402
 from side.workloads import APPLICATIONS, WORKLOADS, preload  # noqa: E402
 
@@ -53,6 +53,11 @@ def main():
     if options.json:
         with open(options.json, "w") as file:
             json.dump([{"workload": name, "depth": depth, **row} for (name, depth), row in results.items()], file)
+    if options.plot:
+        rates = {key: {system: result["rate"] for system, result in row.items()} for key, row in results.items() if key[0] in APPLICATIONS}
+        subtitle = f"Medians of {options.rounds} interleaved rounds. The client and all servers share {os.cpu_count()} cores."
+        with open(options.plot, "w") as file:
+            file.write(report.applications_chart(rates, {name: system.title for name, system in running.items()}, subtitle))
 
 
 def measure_row(running, workload, depth, options):
@@ -113,6 +118,7 @@ def parse_arguments():
     parser.add_argument("--seconds", type=float, default=2, help="duration of each measurement (default: %(default)s)")
     parser.add_argument("--memory", default="3gb", help="memory of each Gyre node (default: %(default)s)")
     parser.add_argument("--json", help="also write the results to this file")
+    parser.add_argument("--plot", help="also draw the results in this SVG file")
     parser.add_argument("--quick", action="store_true", help="smoke test: one short round on few keys")
     options = parser.parse_args()
     for server in servers:

@@ -1,4 +1,4 @@
-"""Aggregates benchmark results, and renders them as tables and an SVG chart."""
+"""Aggregates benchmark results, and renders them as tables and SVG charts."""
 
 from html import escape
 from statistics import median
@@ -92,10 +92,7 @@ def svg_chart(summary, titles, subtitle):
     width = max(left_margin + group_width * len(tests) + 20, 560)
     legend_bottom = 64 + 18 * len(systems)
     parts = [svg_text(12, 24, "redis-benchmark: operations per second", 15, "bold"), svg_text(12, 42, subtitle, 11)]
-    for system_index, system in enumerate(systems):
-        y = 58 + 18 * system_index
-        parts.append(f'<rect x="12" y="{y}" width="12" height="12" fill="{COLORS[system_index % len(COLORS)]}"/>')
-        parts.append(svg_text(30, y + 10, titles[system], 12))
+    parts += svg_legend([titles[system] for system in systems])
     for panel_index, pipeline in enumerate(pipelines):
         x_axis_y = legend_bottom + panel_height * panel_index + plot_height + 40
         entries = [entry for entry in summary if entry["pipeline"] == pipeline]
@@ -116,9 +113,45 @@ def svg_chart(summary, titles, subtitle):
                 parts.append(svg_text(x + bar_width / 2 - 2, x_axis_y - bar_height - 4, f"{entry['ratio']:.2f}", 11, anchor="middle"))
         for test_index, test in enumerate(tests):
             parts.append(svg_text(left_margin + group_width * test_index, x_axis_y + 16, test.upper(), 12))
-    total_height = legend_bottom + panel_height * len(pipelines) + 10
-    svg_tag = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{total_height}" font-family="sans-serif">'
-    return "\n".join([svg_tag, f'<rect width="{width}" height="{total_height}" fill="white"/>', *parts, "</svg>", ""])
+    return svg_image(parts, width, legend_bottom + panel_height * len(pipelines) + 10)
+
+
+def applications_chart(rates, titles, subtitle):
+    """Renders the throughput of application workloads as an SVG chart, with one column for each pipeline depth.
+
+    `rates` maps a pair of a workload and a depth to a mapping from systems to units per second. `titles` maps the
+    systems to their names, in the order of the bars. Each group of bars is scaled to its fastest system.
+    """
+    workloads, depths = (list(dict.fromkeys(column)) for column in zip(*rates))
+    bar_height, bar_width_max, column_width, left_margin = 11, 280, 340, 110
+    group_height, top = bar_height * (len(titles) + 1), 92 + 18 * len(titles)
+    parts = [svg_text(12, 24, "Thousands of operations per second", 15, "bold"), svg_text(12, 42, subtitle, 11), *svg_legend(titles.values())]
+    parts += [svg_text(left_margin + column_width * column, top - 10, f"pipeline depth {depth}", 13, "bold") for column, depth in enumerate(depths)]
+    parts += [svg_text(12, top + group_height * (row + 0.5), workload, 12) for row, workload in enumerate(workloads)]
+    for (workload, depth), group in rates.items():
+        x = left_margin + column_width * depths.index(depth)
+        for index, system in enumerate(titles):
+            y = top + group_height * workloads.index(workload) + bar_height * index
+            width = bar_width_max * group[system] / max(group.values())
+            parts.append(f'<rect x="{x}" y="{y}" width="{width:.0f}" height="{bar_height - 1}" fill="{COLORS[index]}"/>')
+            parts.append(svg_text(x + width + 4, y + bar_height - 2, f"{group[system] / 1000:.0f}", 10))
+    return svg_image(parts, left_margin + column_width * max(len(depths), 2), top + group_height * len(workloads))
+
+
+def svg_legend(titles):
+    """Returns the SVG elements of a legend that gives the titles the first `COLORS`."""
+    parts = []
+    for index, title in enumerate(titles):
+        y = 58 + 18 * index
+        parts += [f'<rect x="12" y="{y}" width="12" height="12" fill="{COLORS[index % len(COLORS)]}"/>', svg_text(30, y + 10, title, 12)]
+    return parts
+
+
+def svg_image(parts, width, height):
+    """Returns an SVG document with the elements `parts` on a white background."""
+    size = f'width="{width}" height="{height}"'
+    svg_tag = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif">'
+    return "\n".join([svg_tag, f'<rect {size} fill="white"/>', *parts, "</svg>", ""])
 
 
 def svg_text(x, y, content, size, weight="normal", anchor="start"):

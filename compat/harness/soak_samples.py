@@ -6,7 +6,7 @@ import pathlib
 import statistics
 import time
 
-from side.report import svg_text
+from side.report import svg_image, svg_text
 
 RESIDENT, DISK, FILES, LATENCY = "resident memory (MiB)", "disk usage (MiB)", "open files", "p99 of a pipeline (ms)"
 # A series is flat if its median in the last quarter is at most this multiple of its median in the third quarter.
@@ -77,5 +77,4 @@ class Samples:
                 f'<path d="M{MARGIN} {bottom - PLOT_HEIGHT}V{bottom}h{PLOT_WIDTH}" fill="none" stroke="#999"/>',
                 f'<polyline points="{line}" fill="none" stroke="#26a"/>',
             ]
-        size = f'width="{PLOT_WIDTH + 2 * MARGIN}" height="{bottom + MARGIN}"'
-        return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif"><rect {size} fill="#fff"/>', *parts, "</svg>\n"])
+        return svg_image(parts, PLOT_WIDTH + 2 * MARGIN, bottom + MARGIN)
