@@ -31,7 +31,7 @@ BUGS = {
         ("an old score stays in the score index", "storage/src/elements/indexes.rs", "by_score.remove(element),", "(),"),
         ("the summary of a large collection counts superseded elements", "storage/src/read/large.rs", "if key.version <= self.base || ", "if "),
         ("tombstone GC leaves older rows behind", "storage/src/store/purge.rs", "is_older_row_of_deleted_element\n                || deleted", "deleted"),
-        ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).collect", "|_| false).collect"),
+        ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).filter", "|_| false).filter"),
     ],
     ("commands", "key_view::tests::a_pushed_element stream::tests::each"): [
         ("a trim watermark covers another actor's elements", "commands/src/key_view.rs", " && id.halves().1 == self.env.actor", ""),

@@ -67,6 +67,35 @@ fn a_claim_of_the_longest_idle_entries_reads_only_a_few_pages() {
 }
 
 #[test]
+fn a_consumer_rereads_all_of_its_many_small_entries_in_bounded_memory() {
+    const LEN: usize = 150_000;
+    let cluster = start_with_pending_entries(LEN, &[]);
+    let mut client = cluster.client(0);
+    client.pipeline(
+        &["XDEL s 2-0", "XGROUP CREATE other g 0 MKSTREAM", "XADD other 1-1 f v"].map(String::from),
+    );
+    let mut streams = client.run("XREADGROUP GROUP g reader STREAMS other s > 1-0").array();
+    let (history, new_entries) =
+        (streams.remove(1).array().remove(1).array(), streams.remove(0).array().remove(1));
+    assert_eq!((history.len(), new_entries.array().len()), (LEN - 1, 1));
+    assert_eq!(history[0], client.run("XRANGE s 1-1 1-1").array()[0]);
+    assert_eq!(history[999], Reply::Array(vec![Reply::bulk("2-0"), client.run("XREAD STREAMS none 0")]));
+    let delivery_counts = ["1-0", "1-1", "2-0", "150-999"].map(|id| {
+        client.run(&format!("XPENDING s g {id} {id} 1")).array().remove(0).array().remove(3).integer()
+    });
+    assert_eq!(delivery_counts, [1, 2, 1, 2]);
+
+    // The commands that continue in the next call limit the number of entries, however small these are.
+    let claimed = client.run(&format!("XAUTOCLAIM s g other 0 3-0 COUNT {LEN} JUSTID")).array();
+    assert_eq!(claimed[0], Reply::bulk("5-48"));
+    client.run("XGROUP CREATE s second 0");
+    let delivered =
+        client.run("XREADGROUP GROUP second reader STREAMS s >").array().remove(0).array().remove(1);
+    assert_eq!(delivered.array().len(), 2_048);
+    assert_bounded_memory(&cluster);
+}
+
+#[test]
 fn a_trim_examines_and_removes_any_number_of_pending_entries_in_bounded_memory() {
     const LEN: usize = 300_000;
     let cluster = start_with_pending_entries(LEN, &[]);

@@ -6,17 +6,19 @@ use super::KeyView;
 
 /// On a paged collection, such a command stops after elements of this total size, because its reply is built in memory.
 const BATCH_BYTES_MAX: usize = 2 << 20;
+/// What processing an element costs in memory and time, however small it is, as a number of bytes.
+const ELEMENT_COST_BYTES: usize = 1 << 10;
 
 impl KeyView {
-    /// Lowers `count` so that elements of the given `sizes` exceed [`BATCH_BYTES_MAX`] by at most one element.
+    /// Lowers `count` so that the cost of elements of the given `sizes` exceeds [`BATCH_BYTES_MAX`] by at most one element.
     pub(crate) fn limit_count<I: Iterator<Item = usize>>(
         &self,
         count: usize,
         sizes: impl FnOnce() -> I,
     ) -> usize {
         let mut bytes = 0;
-        let is_last = |size| {
-            bytes += size;
+        let is_last = |size: usize| {
+            bytes += size.max(ELEMENT_COST_BYTES);
             self.is_batch_full(bytes)
         };
         self.is_paged()

@@ -102,6 +102,16 @@ impl KeyView {
         Ok(count)
     }
 
+    /// Overwrites existing elements with `elements`, which must be distinct, in a bulk write. The view must be offloaded,
+    /// and the command must not access their IDs afterward.
+    pub(crate) fn update_in_bulk(&mut self, elements: impl Iterator<Item = Element>) {
+        let space = self.spill_space();
+        self.set_bulk_change(
+            BulkChange::Update,
+            ElementScan::spool(&space, Sorter::by_id(&space).sort(elements)),
+        );
+    }
+
     pub(super) fn set_bulk_change(&mut self, change: BulkChange, elements: ElementScan) {
         assert!(
             self.bulk_change.replace(Box::new((change, elements))).is_none(),

@@ -173,6 +173,7 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> ElementSca
         last_id,
         max_deleted_id: Id(stream.max_deleted_id),
         entries_added: stream.entries_added,
+        ..StreamHeader::default()
     };
     StreamHeader::update(key, 0, |stored_header| *stored_header = header);
     for rdb_group in &stream.groups {

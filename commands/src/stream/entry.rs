@@ -62,7 +62,7 @@ pub(super) fn fields_and_values(entry: &Element) -> impl Iterator<Item = &[u8]> 
 }
 
 /// The entry's fields and values, as a reply.
-pub(super) fn fields_reply(entry: &Element) -> Reply {
+fn fields_reply(entry: &Element) -> Reply {
     Reply::Array(fields_and_values(entry).map(Reply::bulk).collect())
 }
 
@@ -92,7 +92,7 @@ pub(super) fn last_id(key: &KeyView) -> Option<Id> {
     key.iter(ElementKind::StreamEntry, last_index).next().map(id_of)
 }
 
-/// The size of the entry `id` in bytes, or 1 if it has been deleted.
+/// The size of the entry `id` in bytes, or 0 if it has been deleted.
 pub(super) fn size(key: &KeyView, id: Id) -> usize {
-    key.with_element(element_id(id), |entry| entry.content().len()).unwrap_or(1)
+    key.with_element(element_id(id), |entry| entry.content().len()).unwrap_or(0)
 }

@@ -28,6 +28,8 @@ const QUIET_PERIOD_MS: u64 = 3_600_000;
 /// was originally added soon after the entry at which the gap starts, so the late entry's ID is near the
 /// start of the gap.
 const SEARCHED_ENTRIES_MAX: usize = 16;
+/// A run of entries that other ranks have added is *long* if it has more entries than this.
+const SHORT_RUN_LEN_MAX: usize = 512;
 
 /// The gaps of `rank`, each as a pair of exclusive bounds. They are stored in one element, whose value begins
 /// with the actor ID under which the rank's last entry was added. This function skips that actor ID.
@@ -50,10 +52,7 @@ pub(super) fn record_gap(key: &mut KeyView, previous_id: Id, new_id: Id) {
     let is_quiet = key.now().0.saturating_sub(last_gap_ms) > QUIET_PERIOD_MS;
     let (mut ranges, count_max) = (gaps(key, rank), if is_quiet { OLD_GAPS_MAX } else { GAPS_MAX });
     // Entries of this rank that the stream already contains are not late, so the gap starts after them.
-    let existing_entries = key
-        .iter(ElementKind::StreamEntry, entry_count_up_to(key, previous_id))
-        .filter(|entry| primary_rank_of(entry) == rank);
-    ranges.push((existing_entries.last().map_or(previous_id, id_of), new_id));
+    ranges.push((last_id_of_own_rank(key, previous_id), new_id));
     let (mut name, mut value) = (Vec::new(), Vec::new());
     varint::put(&mut name, key.now().0);
     varint::put(&mut value, key.actor());
@@ -62,6 +61,28 @@ pub(super) fn record_gap(key: &mut KeyView, previous_id: Id, new_id: Id) {
         put_id(&mut value, gap_end);
     }
     key.put_by_id(element_id, &name, &value);
+}
+
+/// The new [`StreamHeader::idle_range`](super::state::StreamHeader::idle_range) of this node's primary rank, if a long
+/// run of entries follows `previous_id`. The arguments are those of [`record_gap`].
+pub(super) fn idle_range(key: &KeyView, previous_id: Id, new_id: Id) -> Option<(Id, Id)> {
+    let run_len = key.len(ElementKind::StreamEntry) - entry_count_up_to(key, previous_id);
+    (run_len > SHORT_RUN_LEN_MAX).then(|| (last_id_of_own_rank(key, previous_id), new_id))
+}
+
+/// The ID of the last entry of this node's primary rank. That is `previous_id`, the ID in the rank's header, unless the
+/// header is outdated. Searches only both ends of a long run, because the header lags by a few writes at most.
+fn last_id_of_own_rank(key: &KeyView, previous_id: Id) -> Id {
+    let (start, end) = (entry_count_up_to(key, previous_id), key.len(ElementKind::StreamEntry));
+    let head_end = end.min(start + SHORT_RUN_LEN_MAX / 2);
+    let tail_start = head_end.max(end.saturating_sub(SHORT_RUN_LEN_MAX / 2));
+    let entries = [start..head_end, tail_start..end]
+        .into_iter()
+        .flat_map(|range| key.scan(ElementKind::StreamEntry, range));
+    entries
+        .filter(|entry| primary_rank_of(entry) == key.primary_rank())
+        .last()
+        .map_or(previous_id, |entry| id_of(&entry))
 }
 
 /// Removes the gaps of `rank`. `XSETID` calls this function because that command can lower the stream's last

@@ -74,7 +74,7 @@ impl StreamStats {
     /// The number of entries with IDs up to and including `id` that have ever been added, or `None` if that
     /// number cannot be determined.
     fn added_up_to(&self, id: Id) -> Option<u64> {
-        let StreamHeader { last_id, max_deleted_id, entries_added } = self.header;
+        let StreamHeader { last_id, max_deleted_id, entries_added, .. } = self.header;
         if entries_added == 0 || id == last_id || self.length == 0 && id < last_id {
             return Some(entries_added);
         }

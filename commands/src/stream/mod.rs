@@ -26,6 +26,7 @@ pub(crate) mod pending;
 mod pending_list;
 mod pending_scan;
 mod read;
+mod redelivery;
 mod skipped;
 mod state;
 #[cfg(test)]
@@ -154,8 +155,11 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     // An earlier `XADD` with an unknown outcome may have left an entry between these IDs on another replica.
     // If that is possible, record the range, so that consumer groups do not skip the entry when it arrives.
     gaps::record_gap(key, own_header.last_id, id);
+    let idle_range =
+        (own_header.last_id != last_id).then(|| gaps::idle_range(key, own_header.last_id, id)).flatten();
     StreamHeader::update(key, rank, |header| {
         header.last_id = id;
+        header.idle_range = idle_range.unwrap_or(header.idle_range);
         header.entries_added = header.entries_added.wrapping_add(1);
     });
     entry::add(key, id, Some(own_header.last_id), unparsed_args);
@@ -299,6 +303,7 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     for rank in ranks_to_lower {
         StreamHeader::update(key, rank, |header| {
             header.last_id = header.last_id.min(id);
+            header.idle_range = <_>::default();
             header.max_deleted_id = header.max_deleted_id.min(max_deleted_id);
         });
     }
@@ -312,6 +317,7 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
             entries_added: entries_added.map_or(header.entries_added, |entries_added| {
                 entries_added.wrapping_sub(added_by_other_ranks)
             }),
+            ..*header
         };
     });
     Ok(Reply::Ok)

@@ -1,7 +1,7 @@
 //! The stream commands that may block, and may name several keys.
 //!
-//! `XREAD` reads several streams in one transaction. `XREADGROUP` reads each stream independently, so its
-//! reply is not a snapshot.
+//! `XREAD` reads several streams in one transaction. `XREADGROUP` reads the new entries of each stream
+//! independently, so its reply is not a snapshot.
 
 use std::time::Duration;
 
@@ -160,6 +160,10 @@ async fn xreadgroup(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
             cx.query(CHECK_GROUP, key, &[key, group, start]).await
         })
         .await?;
+        // Rereading pending entries may turn out to need a transaction, which would repeat the earlier streams.
+        if !cx.is_in_transaction() && request.streams.iter().any(|(_, start)| *start != b">") {
+            return Err(CommandError::NeedsOffload);
+        }
     }
     attempt_or_block(cx, args, &request, async || deliver_once(cx, &request).await).await
 }

@@ -5,10 +5,10 @@
 use gyre_protocol::Reply;
 use gyre_storage::{Element, ElementKind};
 
-use super::entry::{entry_count_up_to, fields_reply, id_of, primary_rank_of, to_reply};
+use super::entry::{entry_count_up_to, id_of, primary_rank_of, to_reply};
 use super::id::Id;
 use super::info::StreamStats;
-use super::pending_list::PendingEntry;
+use super::redelivery::redeliver_pending;
 use super::skipped::SkippedEntries;
 use super::state::{Consumer, Group, KIND, StreamHeader};
 use super::{display_name, entry, gaps};
@@ -186,35 +186,33 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
         seen_ms: 0,
         active_ms: None,
     });
-    let reply = match start {
-        Some(start) => Reply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
-        None => {
-            let (count, min_idle_ms) = (
-                count.min(pending_entries_max(&consumer.name)),
-                min_idle.first().and_then(|ms| parse_text(ms)),
-            );
-            let mut entries =
-                min_idle_ms.map(|ms| claim_idle(key, &group, &mut consumer, ms, count)).unwrap_or_default();
-            let delivered_entries = if entries.len() < count {
-                deliver_new_entries(key, &mut group, count - entries.len())
-            } else {
-                Vec::new()
-            };
-            if !is_keyword(ack_mode, "noack") && !delivered_entries.is_empty() {
-                consumer.active_ms = Some(now);
-                group.record_deliveries(key, delivered_entries.iter().map(|(id, _)| *id), &consumer.name);
-            }
-            if !delivered_entries.is_empty() {
-                group.write(key);
-            }
-            entries.extend(
-                delivered_entries.into_iter().map(|(_, entry)| {
-                    if min_idle_ms.is_some() { with_statistics(entry, 0, 0) } else { entry }
-                }),
-            );
-            array_or_nil(entries)
-        }
+    if let Some(after_id) = start {
+        consumer.seen_ms = now;
+        group.write_consumer(key, &consumer);
+        return redeliver_pending(key, &group, &consumer.name, after_id, count);
+    }
+    let (count, min_idle_ms) =
+        (count.min(pending_entries_max(&consumer.name)), min_idle.first().and_then(|ms| parse_text(ms)));
+    let mut entries =
+        min_idle_ms.map(|ms| claim_idle(key, &group, &mut consumer, ms, count)).unwrap_or_default();
+    let delivered_entries = if entries.len() < count {
+        deliver_new_entries(key, &mut group, count - entries.len())
+    } else {
+        Vec::new()
     };
+    if !is_keyword(ack_mode, "noack") && !delivered_entries.is_empty() {
+        consumer.active_ms = Some(now);
+        group.record_deliveries(key, delivered_entries.iter().map(|(id, _)| *id), &consumer.name);
+    }
+    if !delivered_entries.is_empty() {
+        group.write(key);
+    }
+    entries.extend(
+        delivered_entries
+            .into_iter()
+            .map(|(_, entry)| if min_idle_ms.is_some() { with_statistics(entry, 0, 0) } else { entry }),
+    );
+    let reply = array_or_nil(entries);
     if existing_consumer.is_none()
         || reply != Reply::Null
         || now.saturating_sub(consumer.seen_ms) >= SEEN_TIME_UPDATE_INTERVAL_MS
@@ -248,7 +246,7 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
             .map_or(group.last_delivered_id, |(_, cursor)| *cursor)
     };
     let lowest_cursor = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
-    let is_after_cursor = |entry: &&Element| id_of(entry) > cursor_of(primary_rank_of(entry));
+    let is_after_cursor = |entry: &Element| id_of(entry) > cursor_of(primary_rank_of(entry));
     // First deliver the entries that arrived late, after the group's cursor had passed their IDs.
     let late_ids = gaps::late_entry_ids(key, cursors.iter().map(|(rank, _)| *rank));
     group.delivered_late_ids.retain(|id| late_ids.contains(id));
@@ -272,12 +270,11 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     // Then deliver the entries after the cursors.
     let unread = || key.scan(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor)..usize::MAX);
     let count = key.limit_count(count, || unread().map(|entry| entry.content().len()));
-    let entries = key
-        .iter(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor))
+    let entries = unread()
         .filter(is_after_cursor)
         .take(count)
         .inspect(|entry| group.skipped.record_delivery(entry, group.start_id));
-    delivered_entries.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
+    delivered_entries.extend(entries.map(|entry| (id_of(&entry), to_reply(&entry))));
     group
         .delivered_late_ids
         .extend(delivered_entries.iter().map(|(id, _)| *id).filter(|id| late_ids.contains(id)));
@@ -306,31 +303,6 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     // A cursor moves back when a header arrives after its entries, and may then overlap a skipped range.
     delivered_entries.dedup_by_key(|(id, _)| *id);
     delivered_entries
-}
-
-/// Returns up to `count` of the consumer's pending entries after `start`. This counts as another delivery of
-/// each entry, so it updates the entry's delivery time and delivery count.
-fn redeliver_pending(
-    key: &mut KeyView,
-    group: &Group,
-    consumer: &[u8],
-    start: Id,
-    count: usize,
-) -> Vec<Reply> {
-    let Some(start) = start.next() else { return Vec::new() };
-    let bytes_of = |pending: PendingEntry| entry::size(key, pending.id);
-    let count = key.limit_count(count, || group.pending_of(key, consumer, start).map(bytes_of));
-    let consumer_pending: Vec<PendingEntry> = group.pending_of(key, consumer, start).take(count).collect();
-    let now = key.now().0;
-    let entries = consumer_pending.into_iter().map(|mut pending| {
-        let entry = key.get_by_id(entry::element_id(pending.id)).map(fields_reply);
-        if entry.is_some() {
-            (pending.delivered_ms, pending.delivery_count) = (now, pending.next_delivery_count());
-            pending.write(key);
-        }
-        Reply::Array(vec![Reply::Bulk(pending.id.text()), entry.unwrap_or(Reply::NullArray)])
-    });
-    entries.collect()
 }
 
 fn array_or_nil(entries: Vec<Reply>) -> Reply {

@@ -105,6 +105,9 @@ pub(super) struct StreamHeader {
     pub(super) max_deleted_id: Id,
     /// The number of entries added.
     pub(super) entries_added: u64,
+    /// The exclusive bounds of the latest long run of entries that other ranks have added, or two zeros. A group need
+    /// not search that run for entries of this rank, which after a failover could mean searching the whole stream.
+    pub(super) idle_range: (Id, Id),
 }
 
 impl StreamHeader {
@@ -122,6 +125,7 @@ impl StreamHeader {
                 last_id: reader.id(),
                 max_deleted_id: reader.id(),
                 entries_added: reader.number(),
+                idle_range: (reader.id(), reader.id()),
             };
             (u8::try_from(element.id.raw).unwrap_or(SHARED_RANK), header)
         })
@@ -133,6 +137,7 @@ impl StreamHeader {
             last_id: combined.last_id.max(header.last_id),
             max_deleted_id: combined.max_deleted_id.max(header.max_deleted_id),
             entries_added: combined.entries_added.wrapping_add(header.entries_added),
+            ..combined
         })
     }
 
@@ -145,6 +150,10 @@ impl StreamHeader {
         put_id(&mut value, header.last_id);
         put_id(&mut value, header.max_deleted_id);
         varint::put(&mut value, header.entries_added);
+        if header.idle_range != <_>::default() {
+            put_id(&mut value, header.idle_range.0);
+            put_id(&mut value, header.idle_range.1);
+        }
         key.put_by_id(StreamHeader::element_id(rank), b"", &value);
     }
 }
@@ -292,7 +301,11 @@ impl Group {
             } else {
                 self.last_delivered_id.min(scanned_id)
             };
-            (rank, delivered_up_to.max(self.start_id))
+            let (cursor, (idle_start, idle_end)) = (delivered_up_to.max(self.start_id), header.idle_range);
+            if (idle_start..idle_end).contains(&cursor) {
+                return (rank, cursor.max(self.last_delivered_id.min(Id(idle_end.0 - 1))));
+            }
+            (rank, cursor)
         };
         StreamHeader::all(key).map(cursor).collect()
     }

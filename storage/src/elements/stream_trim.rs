@@ -35,6 +35,9 @@ pub const RANK_SHIFT: u32 = 32;
 const TOMBSTONES_MIN: usize = 64;
 /// Minimum number of tombstones that a trim must remove for each live element that it retains.
 const TOMBSTONES_PER_RETAINED: usize = 4;
+/// A trim advances past at most about this many live elements of other ranks. After a failover, the previous primary's
+/// elements may be the whole stream.
+const SKIPPED_ELEMENTS_MAX: usize = 16 << 10;
 
 /// The upper 64 bits of the element ID of a watermark that trims stream entries.
 const ENTRY_WATERMARK_TAG: u128 = 3;
@@ -225,11 +228,18 @@ impl Elements {
         let has_own_rank = |id: &ElementId| id.primary_rank() == Some(rank);
         let deleted = self.tombstones.scan(first..end).map(|(id, _)| id);
         let deleted: Vec<ElementId> = deleted.filter(has_own_rank).collect();
-        let live_ids = || self.scan(kind, 0..usize::MAX).map(|element| element.id).filter(has_own_rank);
+        let live_ids = |indexes| self.scan(kind, indexes).map(|element| element.id);
         // The watermark must never move backward.
         let previous_up_to = previous.map_or(0, TrimWatermark::stream_up_to);
         let (mut up_to, mut live_count, mut trimmed_count) = (previous_up_to, 0, 0);
-        for id in live_ids().map(Some).chain([None]) {
+        let scan_end =
+            self.rank_of(ElementId { kind, raw: previous_up_to }) + deleted.len() + SKIPPED_ELEMENTS_MAX;
+        let first_unscanned_id = || live_ids(scan_end..usize::MAX).next();
+        for id in live_ids(0..scan_end)
+            .filter(has_own_rank)
+            .map(Some)
+            .chain(std::iter::once_with(first_unscanned_id))
+        {
             trimmed_count += deleted
                 .iter()
                 .skip(trimmed_count)
@@ -247,7 +257,8 @@ impl Elements {
                 break;
             }
         }
-        let retained_ids: Vec<ElementId> = live_ids().take_while(|id| id.raw <= up_to).collect();
+        let retained_ids: Vec<ElementId> =
+            live_ids(0..scan_end).take_while(|id| id.raw <= up_to).filter(has_own_rank).collect();
         let trimmed_count = deleted.partition_point(|id| id.raw <= up_to);
         let live_count_below = self.rank_of(ElementId { kind, raw: up_to });
         let observed_writes = if kind == ElementKind::StreamEntry {
@@ -324,6 +335,26 @@ mod tests {
         for row in Patch::decode(&patch, version(hlc)).unwrap() {
             elements.put(row.id, row.version, row.content);
         }
+    }
+
+    #[test]
+    fn a_trim_does_not_scan_all_live_entries_of_another_rank() {
+        const LEN: u64 = 100_000;
+        let id = |ms: u64, rank: u8| ElementId {
+            kind: ElementKind::StreamEntry,
+            raw: u128::from(ms) << 64 | u128::from(rank) << RANK_SHIFT,
+        };
+        let (mut elements, mut patch) = (Elements::default(), Patch::default());
+        (0..100).for_each(|ms| patch.delete(id(ms, 1)));
+        (100..LEN).for_each(|ms| patch.put(id(ms, 0), b"", b"value"));
+        patch.put(id(LEN, 1), b"", b"value");
+        (LEN + 1..LEN + 100).for_each(|ms| patch.delete(id(ms, 1)));
+        apply(&mut elements, 1, patch);
+        let trim = crate::with_scan_limit(1_024, || elements.plan_stream_trim(ElementKind::StreamEntry, 1));
+        assert_eq!(
+            trim.flatten().map(|trim| (trim.up_to, trim.retained_ids)),
+            Some((id(99, 1).raw, Vec::new()))
+        );
     }
 
     proptest! {

@@ -184,3 +184,41 @@ fn listing_pending_entries_counts_toward_the_scan_limit() {
         assert_eq!(gyre_storage::with_scan_limit(64, || list(usize::MAX)), None);
     }
 }
+
+#[test]
+fn commands_after_a_failover_do_not_scan_the_entries_of_the_previous_primary() {
+    const RUN_LEN: u64 = 10_000;
+    let mut replica = Replica::default();
+    replica.run(0, "xgroup|create s g 0 mkstream");
+    // The last two primaries have added entries before.
+    for (run_index, rank) in (0..).zip([0, 1, 0, 1]) {
+        let first_ms = 1 + run_index * RUN_LEN;
+        let delivery = gyre_storage::with_scan_limit(32, || {
+            replica.run(rank, &format!("xadd {first_ms} f v"));
+            run(&mut replica.view(rank), "xreadgroup s g reader 0 noack >").unwrap()
+        });
+        let Some(gyre_protocol::Reply::Array(entries)) = delivery else {
+            panic!("run {run_index}: {delivery:?}")
+        };
+        assert_eq!(entries.len(), 1);
+        (first_ms + 1..first_ms + RUN_LEN).for_each(|ms| replica.run(rank, &format!("xadd {ms} f v")));
+        replica.run(rank, "xreadgroup s g reader 0 noack >");
+    }
+}
+
+#[test]
+fn the_entry_that_ends_an_idle_range_is_delivered_after_a_partition() {
+    let mut replica = Replica::default();
+    replica.run(0, "xgroup|create s g 0 mkstream");
+    replica.run(1, "xadd 1 f v");
+    (2..2_000).for_each(|ms| replica.run(0, &format!("xadd {ms} f v")));
+    let mut other_side = Replica { elements: replica.elements.clone(), clock: 1 << 20 };
+    other_side.run(1, "xadd 2000 f v");
+    replica.run(0, "xadd 2001 f v");
+    replica.run(0, "xreadgroup s g reader 0 noack >");
+    for (id, version, content) in other_side.elements.rows() {
+        replica.elements.put(id, version, content);
+    }
+    let expected = run(&mut replica.view(0), "xrange 2000 2000").unwrap();
+    assert_eq!(run(&mut replica.view(0), "xreadgroup s g reader 0 noack >").unwrap(), expected);
+}
