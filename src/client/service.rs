@@ -427,6 +427,10 @@ async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: Strea
                 connections.metrics.add_bytes_in(bytes);
                 connection.session.borrow_mut().on_input();
                 connections.process_requests(&worker, &connection);
+                // Each read of an upload writes to a file, and the runtime allows over a hundred reads in a row.
+                if connection.session.borrow().upload.is_some() {
+                    tokio::task::yield_now().await;
+                }
             }
             Err(_) => connection.close(),
         }
