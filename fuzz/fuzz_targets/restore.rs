@@ -18,7 +18,7 @@ static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 const VALUE_BYTES_MAX: u64 = 1 << 16;
 
 fuzz_target!(|input: &[u8]| {
-    if let Ok(rdb_reader) = RdbReader::open(input, VALUE_BYTES_MAX) {
+    if let Ok(rdb_reader) = RdbReader::<_>::open(input, VALUE_BYTES_MAX) {
         black_box(rdb_reader.count());
     }
     black_box(AofReader::new(input, VALUE_BYTES_MAX).take_while(Result::is_ok).count());

@@ -9,15 +9,13 @@ use crc::{Digest, Table};
 use crate::encode::{self, VERSION};
 use crate::payload::FUNCTION;
 use crate::primitives;
+use crate::recorder::{Payload, Recorder};
 use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
 use crate::{Error, Unsupported, Value, payload};
 
 /// The first RDB version whose files end with a checksum.
 const CHECKSUM_VERSION_MIN: u32 = 5;
-
-/// See [`FileItem::LargeEntry`].
-pub const LARGE_PAYLOAD_BYTES_MIN: usize = 1 << 20;
 
 // The opcodes. Each one identifies a kind of item that does not hold a key.
 const SLOT_INFO: u8 = 244;
@@ -33,11 +31,11 @@ const END: u8 = 255;
 
 /// An item that [`RdbReader`] returns: a key or a function library.
 #[derive(Clone, Debug, PartialEq)]
-pub enum FileItem {
+pub enum FileItem<W = Vec<u8>> {
     Entry(DumpEntry),
-    /// A collection of at least [`LARGE_PAYLOAD_BYTES_MIN`], as a validated `DUMP` payload. Decoded, it would take
-    /// several times as much memory. Streams and hashes with expiring fields are always decoded.
-    LargeEntry(DumpEntry<Vec<u8>>),
+    /// A collection of at least [`LARGE_PAYLOAD_BYTES_MIN`](crate::LARGE_PAYLOAD_BYTES_MIN), as a validated `DUMP`
+    /// payload. Hashes with expiring fields are always decoded.
+    LargeEntry(DumpEntry<W>),
     /// The source code of a function library.
     Library(Vec<u8>),
 }
@@ -53,23 +51,24 @@ pub struct DumpEntry<V = Result<Value, Unsupported>> {
     pub expiry_ms: Option<u64>,
 }
 
-/// A streaming RDB reader that iterates over [`FileItem`]s. Iteration ends after an error.
-pub struct RdbReader<R> {
-    source: Source<R>,
+/// A streaming RDB reader that iterates over [`FileItem`]s. Iteration ends after an error. The payload of each large
+/// collection is written to a new `W`, so the caller decides whether it takes memory.
+pub struct RdbReader<R, W = Vec<u8>> {
+    source: Source<Recorder<R, W>>,
     version: u32,
     dialect: Dialect,
     db: u64,
     is_finished: bool,
 }
 
-impl<R: Read> RdbReader<R> {
+impl<R: Read, W: Write + Default> RdbReader<R, W> {
     /// Reads the file header from `input`, which should be buffered. Each value may use up to
     /// `value_bytes_max` bytes of memory.
     ///
     /// # Errors
     /// [`Error::NotRdb`] if `input` is not an RDB file.
-    pub fn open(input: R, value_bytes_max: u64) -> Result<RdbReader<R>, Error> {
-        let mut source = Source::new(input, value_bytes_max);
+    pub fn open(input: R, value_bytes_max: u64) -> Result<RdbReader<R, W>, Error> {
+        let mut source = Source::new(Recorder::new(input), value_bytes_max);
         source.start_checksum();
         let magic: [u8; 9] = source.array()?;
         let (dialect, digits) = match &magic {
@@ -84,10 +83,10 @@ impl<R: Read> RdbReader<R> {
     /// Returns the remaining input. Call this method after the last item, to read the commands that follow an
     /// append-only file's RDB preamble.
     pub fn into_input(self) -> R {
-        self.source.into_input()
+        self.source.input.input
     }
 
-    fn read_item(&mut self) -> Result<Option<FileItem>, Error> {
+    fn read_item(&mut self) -> Result<Option<FileItem<W>>, Error> {
         let mut expiry_ms = None;
         loop {
             let source = &mut self.source;
@@ -113,18 +112,20 @@ impl<R: Read> RdbReader<R> {
         }
     }
 
-    fn read_entry(&mut self, type_code: u8, expiry_ms: Option<u64>) -> Result<FileItem, Error> {
+    fn read_entry(&mut self, type_code: u8, expiry_ms: Option<u64>) -> Result<FileItem<W>, Error> {
         let (db, key, source) = (self.db, self.source.string()?, &mut self.source);
-        let value = if value::is_plain_collection(type_code) {
-            source.copy = Some(vec![type_code]);
+        let value = if value::is_plain_collection(type_code, self.dialect) {
+            source.input.start(type_code);
             let mut is_whole = true;
             let last_part = value::read(source, type_code, self.dialect, Some(&mut |_| is_whole = false))?;
-            let payload = payload::seal(source.copy.take().expect("the value has been copied"));
-            if payload.len() >= LARGE_PAYLOAD_BYTES_MIN {
-                return Ok(FileItem::LargeEntry(DumpEntry { db, key, value: payload, expiry_ms }));
+            match source.input.finish()? {
+                Payload::Large(value) => {
+                    return Ok(FileItem::LargeEntry(DumpEntry { db, key, value, expiry_ms }));
+                }
+                Payload::Small(_) if is_whole => last_part,
+                // The first pass has checked the size.
+                Payload::Small(payload) => Ok(payload::restore(&payload, u64::MAX)?),
             }
-            // The first pass has checked the size.
-            if is_whole { last_part } else { Ok(payload::restore(&payload, u64::MAX)?) }
         } else {
             value::read(source, type_code, self.dialect, None)?
         };
@@ -144,10 +145,10 @@ impl<R: Read> RdbReader<R> {
     }
 }
 
-impl<R: Read> Iterator for RdbReader<R> {
-    type Item = Result<FileItem, Error>;
+impl<R: Read, W: Write + Default> Iterator for RdbReader<R, W> {
+    type Item = Result<FileItem<W>, Error>;
 
-    fn next(&mut self) -> Option<Result<FileItem, Error>> {
+    fn next(&mut self) -> Option<Result<FileItem<W>, Error>> {
         if self.is_finished {
             return None;
         }

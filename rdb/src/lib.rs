@@ -17,6 +17,7 @@ mod modules;
 mod packed;
 mod payload;
 mod primitives;
+mod recorder;
 mod source;
 mod stream;
 #[cfg(test)]
@@ -26,11 +27,12 @@ mod value;
 pub use aof::AofReader;
 pub use encode::EXPIRING_HASH;
 pub use error::{Error, Unsupported};
-pub use file::{DumpEntry, FileItem, LARGE_PAYLOAD_BYTES_MIN, RdbReader, RdbWriter};
+pub use file::{DumpEntry, FileItem, RdbReader, RdbWriter};
 pub use modules::{BloomFilter, BloomLayer, BloomPart};
 pub use payload::{
     PayloadWriter, dump, dump_libraries, is_restored_in_parts, restore, restore_in_parts, restore_libraries,
 };
+pub use recorder::LARGE_PAYLOAD_BYTES_MIN;
 pub use stream::{ConsumerGroup, GroupItem, PendingEntry, StreamConsumer, StreamEntry, StreamValue};
 pub use value::Dialect;
 

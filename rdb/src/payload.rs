@@ -49,7 +49,7 @@ pub fn restore_libraries(payload: &[u8], bytes_max: u64) -> Result<Vec<Vec<u8>>,
 }
 
 /// Appends the version and the checksum.
-pub(crate) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
+fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend_from_slice(&VERSION.to_le_bytes());
     let checksum = CHECKSUM.checksum(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());

@@ -28,11 +28,9 @@ enum Length {
 
 /// A reader of RDB input. It computes a running checksum, and limits the memory of each decoded value.
 pub(crate) struct Source<R> {
-    input: R,
+    pub(crate) input: R,
     /// The running checksum of the input, if enabled.
     checksum: Option<Digest<'static, u64, Table<16>>>,
-    /// If set, receives a copy of the input.
-    pub(crate) copy: Option<Vec<u8>>,
     value_bytes_max: u64,
     /// The part of `value_bytes_max` that remains for the current value.
     pub(crate) remaining_bytes: u64,
@@ -41,7 +39,7 @@ pub(crate) struct Source<R> {
 impl<R: Read> Source<R> {
     /// Reads from `input`. Each value may use up to `value_bytes_max` bytes of memory.
     pub(crate) fn new(input: R, value_bytes_max: u64) -> Source<R> {
-        Source { input, checksum: None, copy: None, value_bytes_max, remaining_bytes: value_bytes_max }
+        Source { input, checksum: None, value_bytes_max, remaining_bytes: value_bytes_max }
     }
 
     /// Starts computing the checksum.
@@ -52,11 +50,6 @@ impl<R: Read> Source<R> {
     /// The checksum of the bytes read since [`Source::start_checksum`].
     pub(crate) fn finish_checksum(&mut self) -> u64 {
         self.checksum.take().map_or(0, |checksum| checksum.finalize())
-    }
-
-    /// Returns the unread input.
-    pub(crate) fn into_input(self) -> R {
-        self.input
     }
 
     /// Resets the memory limit for a new value.
@@ -85,7 +78,6 @@ impl<R: Read> Source<R> {
 
     fn consume(&mut self, bytes: &[u8]) {
         self.checksum.iter_mut().for_each(|checksum| checksum.update(bytes));
-        self.copy.iter_mut().for_each(|copy| copy.extend_from_slice(bytes));
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {

@@ -17,7 +17,7 @@ const FILES: &[(&str, &[u8])] = &[
 const VALUE_BYTES_MAX: u64 = 1 << 20;
 
 fn entries(file: &[u8]) -> BTreeMap<Vec<u8>, DumpEntry> {
-    let items = RdbReader::open(file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap);
+    let items = RdbReader::<_>::open(file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap);
     let entries = items.filter_map(|item| if let FileItem::Entry(entry) = item { Some(entry) } else { None });
     entries.map(|entry| (entry.key.clone(), entry)).collect()
 }
@@ -138,7 +138,7 @@ fn streams_are_read_with_their_consumer_groups() {
 #[test]
 fn function_libraries_are_read() {
     for (name, file) in FILES {
-        let items = RdbReader::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap);
+        let items = RdbReader::<_>::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap);
         let libraries =
             items.filter(|item| matches!(item, FileItem::Library(source) if source.starts_with(b"#!lua")));
         assert_eq!(libraries.count(), usize::from(*name != "redis-6.2"), "{name}");
@@ -150,7 +150,7 @@ fn files_round_trip_through_the_writer() {
     for (name, file) in FILES {
         let mut writer = RdbWriter::new(Vec::new(), crate::Dialect::Redis).unwrap();
         let items: Vec<FileItem> =
-            RdbReader::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap).collect();
+            RdbReader::<_>::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap).collect();
         for item in &items {
             match item {
                 FileItem::LargeEntry(_) => panic!("the files are small"),
@@ -162,7 +162,7 @@ fn files_round_trip_through_the_writer() {
             }
         }
         let written_file = writer.finish().unwrap();
-        let reread_items = RdbReader::open(&written_file[..], VALUE_BYTES_MAX)
+        let reread_items = RdbReader::<_>::open(&written_file[..], VALUE_BYTES_MAX)
             .unwrap()
             .map(Result::unwrap)
             .map(without_active_times);
@@ -182,7 +182,7 @@ fn without_active_times(mut item: FileItem) -> FileItem {
 #[test]
 fn bytes_after_the_checksum_of_an_rdb_file_are_left_unread() {
     let input = [FILES[0].1, b"more"].concat();
-    let mut file = RdbReader::open(&input[..], VALUE_BYTES_MAX).unwrap();
+    let mut file = RdbReader::<_>::open(&input[..], VALUE_BYTES_MAX).unwrap();
     assert!(file.by_ref().all(|item| item.is_ok()));
     assert_eq!(file.into_input(), b"more");
 }
@@ -190,7 +190,7 @@ fn bytes_after_the_checksum_of_an_rdb_file_are_left_unread() {
 #[test]
 fn corrupt_files_are_rejected() {
     let error_of = |file: &[u8]| {
-        RdbReader::open(file, VALUE_BYTES_MAX)
+        RdbReader::<_>::open(file, VALUE_BYTES_MAX)
             .and_then(|file| file.collect::<Result<Vec<FileItem>, _>>())
             .err()
     };
@@ -221,7 +221,7 @@ fn unsupported_values_are_reported_and_skipped() {
         b"\x18\x01b\0\0\0\0\0\0\0\0\x01\x07\x01f\x01v\x18\x01c\0\0\0\0\0\0\0\0\x01\x00\x01f\x01v",
     );
     file.extend_from_slice(b"\xff\0\0\0\0\0\0\0\0");
-    let values = RdbReader::open(&file[..], VALUE_BYTES_MAX).unwrap().map(|item| match item.unwrap() {
+    let values = RdbReader::<_>::open(&file[..], VALUE_BYTES_MAX).unwrap().map(|item| match item.unwrap() {
         FileItem::Entry(entry) => entry.value.map_err(|unsupported| unsupported.to_string()),
         item => panic!("unexpected item: {item:?}"),
     });
@@ -347,7 +347,7 @@ fn only_a_large_collection_stays_encoded() {
         writer.add_entry(3, b"key", Some(7), &dump(&list(len))).unwrap();
     }
     let file = writer.finish().unwrap();
-    let items = Vec::from_iter(RdbReader::open(&file[..], u64::MAX).unwrap().map(Result::unwrap));
+    let items = Vec::from_iter(RdbReader::<_>::open(&file[..], u64::MAX).unwrap().map(Result::unwrap));
     let [FileItem::LargeEntry(large), FileItem::Entry(small)] = &items[..] else {
         panic!("wrong kinds of item")
     };
@@ -374,12 +374,12 @@ proptest! {
             let position = position.index(bytes.len());
             bytes[position] = *byte;
         }
-        if let Ok(file) = RdbReader::open(&bytes[..], VALUE_BYTES_MAX) {
+        if let Ok(file) = RdbReader::<_>::open(&bytes[..], VALUE_BYTES_MAX) {
             file.for_each(drop);
         }
         // The changes above rarely affect the decoding of small values, because a few large keys hold most of
         // a file's bytes, and reading stops at the first error. So also corrupt each value separately.
-        for item in RdbReader::open(FILES[file].1, VALUE_BYTES_MAX).unwrap() {
+        for item in RdbReader::<_>::open(FILES[file].1, VALUE_BYTES_MAX).unwrap() {
             let FileItem::Entry(DumpEntry { value: Ok(value), .. }) = item.unwrap() else { continue };
             let mut content = dump(&value);
             // Remove the RDB version and the checksum.

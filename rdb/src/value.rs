@@ -17,9 +17,10 @@ pub enum Dialect {
     Valkey,
 }
 
-/// Whether `type_code` denotes a list, set, sorted set or hash that has any size, and no expiring fields.
-pub(crate) fn is_plain_collection(type_code: u8) -> bool {
-    matches!(type_code, 1..=5 | 14 | 18)
+/// Whether `type_code` denotes a list, set, sorted set, hash or stream that has any size, and no expiring fields.
+pub(crate) fn is_plain_collection(type_code: u8, dialect: Dialect) -> bool {
+    matches!(type_code, 1..=5 | 14 | 15 | 18 | 19 | 21)
+        || dialect == Dialect::Redis && matches!(type_code, 26 | 27)
 }
 
 /// Decodes a value of the RDB type `type_code`. `Ok(Err(_))` describes a value that Gyre does not support.

@@ -11,8 +11,10 @@ use std::process::{Output, Stdio};
 use gyre_rdb::{RdbWriter, Value, dump};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::paged::{MEMORY_FLAGS, assert_bounded_memory, incompressible_value};
-use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, node::gyre};
+use crate::paged::{MEMORY_FLAGS, assert_bounded_memory, incompressible_value, value};
+use crate::support::{
+    Client, Cluster, Reply, client::encode, eventually_equals, node::gyre, node::peak_memory_bytes,
+};
 
 /// The path of a dump written by `redis-server`; see `rdb/testdata/make.py`.
 const DUMP_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rdb/testdata/redis-7.2.rdb");
@@ -406,4 +408,26 @@ fn many_medium_collections_are_imported_in_bounded_memory() {
     expect_success(&import_content(&cluster, &rdb_file.finish().unwrap(), &[]));
     assert_eq!(cluster.client(0).run("HLEN 59"), Reply::Integer(900));
     assert_bounded_memory(&cluster);
+}
+
+#[test]
+fn the_importer_does_not_hold_a_large_collection_in_memory() {
+    const LEN: usize = 60_000;
+    let (cluster, dir) = (Cluster::start_with(1, &["--memory", "512mb"]), tempfile::tempdir().unwrap());
+    let payload = dump(&Value::List((0..LEN).map(|number| value(number).into_bytes()).collect()));
+    let mut rdb_file = RdbWriter::new(Vec::new(), gyre_rdb::Dialect::Redis).unwrap();
+    rdb_file.add_entry(0, b"list", None, &payload).unwrap();
+    let file = dir.path().join("dump.rdb");
+    fs::write(&file, rdb_file.finish().unwrap()).unwrap();
+    let port = cluster.nodes[0].address().port().to_string();
+    let mut importer =
+        gyre().args(["import", "--port", &port]).arg(&file).stdout(Stdio::null()).spawn().unwrap();
+    let mut peak_bytes = 0;
+    eventually_equals("the import has succeeded", &Some(true), || {
+        peak_bytes = peak_memory_bytes(importer.id()).unwrap_or(peak_bytes);
+        importer.try_wait().unwrap().map(|status| status.success())
+    });
+    assert!((1..payload.len() as u64).contains(&peak_bytes), "peak of {} MiB", peak_bytes >> 20);
+    let last = cluster.client(0).run(&format!("LRANGE list {} -1", LEN - 1));
+    assert_eq!(last.array(), [Reply::bulk(&value(LEN - 1))]);
 }

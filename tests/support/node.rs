@@ -214,10 +214,7 @@ impl Node {
 
     /// The peak resident memory so far, in bytes.
     pub(crate) fn peak_memory_bytes(&self) -> u64 {
-        let id = self.child.as_ref().expect("the node is running").id();
-        let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-        peak.unwrap().trim().parse::<u64>().unwrap() << 10
+        peak_memory_bytes(self.child.as_ref().expect("the node is running").id()).unwrap()
     }
 
     /// The bytes that the process has written to files so far.
@@ -399,4 +396,11 @@ pub(crate) fn gyre() -> Command {
         }
     }
     command
+}
+
+/// The peak resident memory of a process, or `None` if it has exited.
+pub(crate) fn peak_memory_bytes(process_id: u32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{process_id}/status")).ok()?;
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"))?;
+    Some(peak.trim().parse::<u64>().unwrap() << 10)
 }

@@ -110,7 +110,8 @@ fn begins_with_rdb(input: &mut impl BufRead) -> bool {
 fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
     let (mut input, to_error) = (open(file, bar)?, |error| ImportError::file(file, error));
     if begins_with_rdb(&mut input) {
-        let mut dump = gyre_rdb::RdbReader::open(input, DECODED_BYTES_MAX).map_err(to_error)?;
+        let mut dump =
+            gyre_rdb::RdbReader::<_, std::io::Sink>::open(input, DECODED_BYTES_MAX).map_err(to_error)?;
         dump.try_for_each(|item| item.map(drop)).map_err(to_error)?;
         input = dump.into_input();
     }
@@ -179,7 +180,7 @@ fn import_rdb<R: BufRead>(
                 queue_entry(&mut sink, summary, &entry, entry.expiry_ms.map(map_expiry))?;
             }
             Ok(FileItem::LargeEntry(DumpEntry { db, key, value, expiry_ms })) => {
-                sink.queue_key(db, &key, expiry_ms.map(map_expiry), ImportValue::DumpPayload(&value))?;
+                sink.write_large(db, &key, expiry_ms.map(map_expiry), value)?;
             }
             Err(read_error) => error = Some(read_error),
         }

@@ -1,17 +1,21 @@
 //! Writes a collection that may be too large for one `RESTORE`. Its elements are added to a temporary key, a few at a
 //! time, and `RENAME` then replaces the real key atomically.
 
+use std::io::Read;
 use std::time::Duration;
 
 use gyre_rdb::{Part, Value};
-use redis::{Cmd, Connection, RedisResult};
+use redis::{Arg, Cmd, Connection, RedisResult};
 
+use super::payload::LargePayload;
 use crate::worker::node::wall_us;
 
 /// A smaller `DUMP` payload always fits in one `RESTORE`.
 pub(super) const PAYLOAD_BYTES_MIN: usize = gyre_rdb::LARGE_PAYLOAD_BYTES_MIN;
 /// A node may have to keep the payload of `RESTORE` in memory, so the payload is limited to this share of `memory`.
-const MEMORY_DIVISOR: usize = 4;
+const MEMORY_DIVISOR: u64 = 4;
+/// The position of the payload in a `RESTORE` command.
+const PAYLOAD_INDEX: usize = 3;
 /// The approximate size of the commands in one round trip.
 const PIPELINE_BYTES: usize = 256 << 10;
 /// How long `RESTORE` or `RENAME` may take, and how long the temporary key of an interrupted import remains.
@@ -20,26 +24,27 @@ const TIME_MAX: Duration = Duration::from_secs(3_600);
 /// A large collection, and the options of its `RESTORE`.
 #[derive(Debug)]
 pub(super) struct LargeCollection {
-    pub(super) payload: Vec<u8>,
+    pub(super) payload: LargePayload,
     pub(super) expiry_ms: Option<u64>,
     pub(super) keep_existing: bool,
 }
 
 impl LargeCollection {
-    /// Writes the collection to `key`, with the command `restore` if possible. Returns a reply like that of `SET`.
+    /// Writes the collection to `key`, with the command `restore` if possible, whose payload is a placeholder. Returns a
+    /// reply like that of `SET`.
     pub(super) fn write(
         &self,
         connection: &mut Connection,
         key: &[u8],
-        restore: impl Fn() -> Cmd,
+        restore: &Cmd,
     ) -> RedisResult<redis::Value> {
         connection.set_read_timeout(Some(TIME_MAX))?;
-        let settings: Vec<(String, usize)> = redis::cmd("CONFIG")
+        let settings: Vec<(String, u64)> = redis::cmd("CONFIG")
             .arg(&["GET", "memory", "proto-max-bulk-len"])
             .query(connection)
             .unwrap_or_default();
-        if settings.iter().all(|(_, bytes)| self.payload.len() <= bytes / MEMORY_DIVISOR) {
-            match restore().query(connection) {
+        if settings.iter().all(|(_, bytes)| self.payload.bytes() <= bytes / MEMORY_DIVISOR) {
+            match self.restore(connection, restore) {
                 Err(error) if matches!(error.code(), Some("ERR" | "OOM")) => {}
                 result => return result,
             }
@@ -47,12 +52,32 @@ impl LargeCollection {
         let temporary = &format!("gyre-import:{:032x}", rand::random::<u128>());
         let result = match self.add_elements(connection, temporary) {
             Ok(true) => self.rename(connection, temporary, key),
-            Ok(false) => restore().query(connection),
+            Ok(false) => self.restore(connection, restore),
             Err(error) => Err(error),
         };
         // If this fails, the key expires.
         let _ = redis::cmd("DEL").arg(temporary).exec(connection);
         result
+    }
+
+    /// Sends `restore` with the real payload, in pieces.
+    fn restore(&self, connection: &mut Connection, restore: &Cmd) -> RedisResult<redis::Value> {
+        let mut piece = format!("*{}\r\n", restore.args_iter().len()).into_bytes();
+        for (index, arg) in restore.args_iter().enumerate() {
+            let Arg::Simple(arg) = arg else { unreachable!("RESTORE has no cursor") };
+            if index == PAYLOAD_INDEX {
+                piece.extend(format!("${}\r\n", self.payload.bytes()).into_bytes());
+                let mut payload = self.payload.reader();
+                while payload.by_ref().take(PIPELINE_BYTES as u64).read_to_end(&mut piece)? > 0 {
+                    connection.send_packed_command(&std::mem::take(&mut piece))?;
+                }
+            } else {
+                piece.extend([format!("${}\r\n", arg.len()).as_bytes(), arg].concat());
+            }
+            piece.extend(b"\r\n");
+        }
+        connection.send_packed_command(&piece)?;
+        connection.recv_response()?.extract_error()
     }
 
     /// Returns `false` if the value can be written only by `RESTORE`.
@@ -73,8 +98,8 @@ impl LargeCollection {
             }
         };
         let Ok(last_part) = gyre_rdb::restore_in_parts(
-            || &self.payload[..],
-            self.payload.len() as u64,
+            || self.payload.reader(),
+            self.payload.bytes(),
             u64::MAX,
             &mut |part| add(part, false),
         ) else {

@@ -13,6 +13,7 @@ mod export;
 mod files;
 mod follow;
 mod large;
+mod payload;
 mod replay;
 pub(super) mod server;
 pub(super) mod sink;

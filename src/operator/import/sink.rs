@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use redis::{Cmd, ConnectionLike, ServerError, Value};
 
 use super::large::{LargeCollection, PAYLOAD_BYTES_MIN};
+use super::payload::LargePayload;
 use super::{ImportError, TransferSummary};
 use crate::operator::status::{CliError, NodeClient};
 
@@ -92,14 +93,24 @@ impl Sink {
         if let ImportValue::DumpPayload(payload) = value
             && payload.len() >= PAYLOAD_BYTES_MIN
         {
-            self.flush()?;
-            let large =
-                LargeCollection { payload: payload.to_vec(), expiry_ms, keep_existing: self.keep_existing };
-            self.batch = Batch { db, keys: vec![key.to_vec()], commands: Vec::new(), large: Some(large) };
-            // Several such collections at a time would multiply the memory that the node needs.
-            return self.wait();
+            return self.write_large(db, key, expiry_ms, payload.to_vec().into());
         }
         self.queue_command(db, key, &command(key, expiry_ms, value, self.keep_existing))
+    }
+
+    /// Like [`Sink::queue_key`] for a large value, but waits for the write. Several such writes at a time would multiply
+    /// the memory that the node needs.
+    pub(super) fn write_large(
+        &mut self,
+        db: u64,
+        key: &[u8],
+        expiry_ms: Option<u64>,
+        payload: LargePayload,
+    ) -> Result<(), ImportError> {
+        self.flush()?;
+        let large = LargeCollection { payload, expiry_ms, keep_existing: self.keep_existing };
+        self.batch = Batch { db, keys: vec![key.to_vec()], commands: Vec::new(), large: Some(large) };
+        self.wait()
     }
 
     /// Queues `command`, which writes `key` in database `db`. The command must be idempotent, because it may
@@ -229,12 +240,11 @@ impl BatchWriter {
 
     fn write_large(&self, db: u64, key: &[u8], large: &LargeCollection) -> Result<Value, CliError> {
         let connection = &mut connect(&self.target)?;
-        let restore =
-            || command(key, large.expiry_ms, ImportValue::DumpPayload(&large.payload), large.keep_existing);
+        let restore = command(key, large.expiry_ms, ImportValue::DumpPayload(b""), large.keep_existing);
         let result = redis::cmd("SELECT")
             .arg(db)
             .exec(connection)
-            .and_then(|()| large.write(connection, key, restore));
+            .and_then(|()| large.write(connection, key, &restore));
         result.or_else(|error| {
             let transient_error = self.target.error(&error);
             ServerError::try_from(error)

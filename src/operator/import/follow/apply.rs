@@ -24,7 +24,7 @@ use crate::operator::import::files::{DECODED_BYTES_MAX, queue_entry};
 use crate::operator::import::server::{
     DumpedKey, ExpirySource, copy_libraries, database_sizes, for_each_page,
 };
-use crate::operator::import::sink::{self, ImportValue, Sink, load_library};
+use crate::operator::import::sink::{self, Sink, load_library};
 use crate::operator::import::source::Shard;
 use crate::operator::import::{ImportError, TransferSummary};
 use crate::operator::status::NodeClient;
@@ -139,12 +139,7 @@ impl Applier {
                     queue_entry(&mut self.sink, &mut self.summary, &entry, entry.expiry_ms)?;
                 }
                 FileItem::LargeEntry(entry) if self.shard.includes_db(entry.db) => {
-                    self.sink.queue_key(
-                        entry.db,
-                        &entry.key,
-                        entry.expiry_ms,
-                        ImportValue::DumpPayload(&entry.value),
-                    )?;
+                    self.sink.write_large(entry.db, &entry.key, entry.expiry_ms, entry.value)?;
                 }
                 FileItem::Entry(_) | FileItem::LargeEntry(_) => {}
             }
