@@ -431,3 +431,22 @@ fn the_importer_does_not_hold_a_large_collection_in_memory() {
     let last = cluster.client(0).run(&format!("LRANGE list {} -1", LEN - 1));
     assert_eq!(last.array(), [Reply::bulk(&value(LEN - 1))]);
 }
+
+#[test]
+fn a_sorted_set_is_imported_without_rewriting_its_pages_unless_it_exceeds_the_argument_limit() {
+    const LEN: u32 = 60_000;
+    let member = |number: u32| (format!("{number:0170}").into_bytes(), f64::from(number / 100));
+    let payload = dump(&Value::SortedSet((0..LEN).map(member).collect()));
+    let mut rdb_file = RdbWriter::new(Vec::new(), gyre_rdb::Dialect::Redis).unwrap();
+    rdb_file.add_entry(0, b"set", Some(1 << 45), &payload).unwrap();
+    let (cluster, content) = (Cluster::start_with(1, &MEMORY_FLAGS), rdb_file.finish().unwrap());
+    expect_success(&import_content(&cluster, &content, &[]));
+    let written_bytes = cluster.nodes[0].written_bytes();
+    assert!(written_bytes < 30 * payload.len() as u64, "{} MiB were written", written_bytes >> 20);
+
+    let cluster = Cluster::start_with(1, &["--proto-max-bulk-len", "1mb", "--memory", "2gb"]);
+    expect_success(&import_content(&cluster, &content, &[]));
+    let replies =
+        cluster.client(0).pipeline(&["ZCOUNT set 0 599", "PEXPIRETIME set", "DBSIZE"].map(String::from));
+    assert_eq!(replies, [LEN.into(), 1 << 45, 1].map(Reply::Integer));
+}

@@ -1,5 +1,5 @@
-//! Writes a collection that may be too large for one `RESTORE`. Its elements are added to a temporary key, a few at a
-//! time, and `RENAME` then replaces the real key atomically.
+//! Writes a large collection. If the node's limits rule out a single `RESTORE`, the elements are added to a temporary
+//! key, a few at a time, and `RENAME` then replaces the real key atomically.
 
 use std::io::Read;
 use std::time::Duration;
@@ -12,8 +12,6 @@ use crate::worker::node::wall_us;
 
 /// A smaller `DUMP` payload always fits in one `RESTORE`.
 pub(super) const PAYLOAD_BYTES_MIN: usize = gyre_rdb::LARGE_PAYLOAD_BYTES_MIN;
-/// A node may have to keep the payload of `RESTORE` in memory, so the payload is limited to this share of `memory`.
-const MEMORY_DIVISOR: u64 = 4;
 /// The position of the payload in a `RESTORE` command.
 const PAYLOAD_INDEX: usize = 3;
 /// The approximate size of the commands in one round trip.
@@ -39,11 +37,9 @@ impl LargeCollection {
         restore: &Cmd,
     ) -> RedisResult<redis::Value> {
         connection.set_read_timeout(Some(TIME_MAX))?;
-        let settings: Vec<(String, u64)> = redis::cmd("CONFIG")
-            .arg(&["GET", "memory", "proto-max-bulk-len"])
-            .query(connection)
-            .unwrap_or_default();
-        if settings.iter().all(|(_, bytes)| self.payload.bytes() <= bytes / MEMORY_DIVISOR) {
+        let settings: Vec<(String, u64)> =
+            redis::cmd("CONFIG").arg(&["GET", "proto-max-bulk-len"]).query(connection).unwrap_or_default();
+        if settings.iter().all(|(_, bytes)| self.payload.bytes() <= *bytes) {
             match self.restore(connection, restore) {
                 Err(error) if matches!(error.code(), Some("ERR" | "OOM")) => {}
                 result => return result,
