@@ -17,6 +17,9 @@ use crate::{Error, Unsupported, Value, payload};
 /// The first RDB version whose files end with a checksum.
 const CHECKSUM_VERSION_MIN: u32 = 5;
 
+/// A collection that takes more memory than this stays encoded, however well its payload is compressed.
+const DECODED_BYTES_MAX: u64 = 8 << 20;
+
 // The opcodes. Each one identifies a kind of item that does not hold a key.
 const SLOT_INFO: u8 = 244;
 const MODULE_AUX: u8 = 247;
@@ -33,8 +36,8 @@ const END: u8 = 255;
 #[derive(Clone, Debug, PartialEq)]
 pub enum FileItem<W = Vec<u8>> {
     Entry(DumpEntry),
-    /// A collection of at least [`LARGE_PAYLOAD_BYTES_MIN`](crate::LARGE_PAYLOAD_BYTES_MIN), as a validated `DUMP`
-    /// payload. Hashes with expiring fields are always decoded.
+    /// A collection of at least [`LARGE_PAYLOAD_BYTES_MIN`](crate::LARGE_PAYLOAD_BYTES_MIN), or of eight times
+    /// that once decoded, as a validated `DUMP` payload. Hashes with expiring fields are always decoded.
     LargeEntry(DumpEntry<W>),
     /// The source code of a function library.
     Library(Vec<u8>),
@@ -118,7 +121,7 @@ impl<R: Read, W: Write + Default> RdbReader<R, W> {
             source.input.start(type_code);
             let mut is_whole = true;
             let last_part = value::read(source, type_code, self.dialect, Some(&mut |_| is_whole = false))?;
-            match source.input.finish()? {
+            match source.input.finish(source.charged_bytes() > DECODED_BYTES_MAX)? {
                 Payload::Large(value) => {
                     return Ok(FileItem::LargeEntry(DumpEntry { db, key, value, expiry_ms }));
                 }

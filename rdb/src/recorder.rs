@@ -41,14 +41,16 @@ impl<R, W: Write + Default> Recorder<R, W> {
             Some(Recording { buffer: vec![type_code], output: None, checksum: CHECKSUM.digest() });
     }
 
-    /// Ends the payload with the version and the checksum.
-    pub(crate) fn finish(&mut self) -> io::Result<Payload<W>> {
+    /// Ends the payload with the version and the checksum. With `is_large`, it counts as large whatever its size.
+    pub(crate) fn finish(&mut self, is_large: bool) -> io::Result<Payload<W>> {
         let Recording { mut buffer, output, mut checksum } =
             self.recording.take().expect("the recording has started");
         buffer.extend(VERSION.to_le_bytes());
         checksum.update(&buffer);
         buffer.extend(checksum.finalize().to_le_bytes());
-        let Some(mut output) = output else { return Ok(Payload::Small(buffer)) };
+        let Some(mut output) = output.or_else(|| is_large.then(W::default)) else {
+            return Ok(Payload::Small(buffer));
+        };
         output.write_all(&buffer).map(|()| Payload::Large(output))
     }
 }

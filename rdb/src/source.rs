@@ -57,6 +57,11 @@ impl<R: Read> Source<R> {
         self.remaining_bytes = self.value_bytes_max;
     }
 
+    /// The memory that the current value has taken so far, including the parts that were passed on.
+    pub(crate) fn charged_bytes(&self) -> u64 {
+        self.value_bytes_max - self.remaining_bytes
+    }
+
     /// Counts an element of size `bytes`, plus [`ELEMENT_OVERHEAD_BYTES`], against the current value's memory
     /// limit.
     pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {

@@ -358,6 +358,17 @@ fn only_a_large_collection_stays_encoded() {
     assert_eq!(small.value, Ok(list(200)));
 }
 
+#[test]
+fn a_collection_that_is_large_only_once_decompressed_stays_encoded() {
+    // An LZF string of 1 + 30 * 264 = 0x1ef1 bytes: one literal byte, and thirty back-references.
+    let string = [&[0xc3, 0x40, 92, 0x5e, 0xf1, 0, b'v'][..], &[0xe0, 255, 0].repeat(30)].concat();
+    // A list of 0x7d0 = 2,000 such strings at the key `k`, and no checksum.
+    let file = [&b"REDIS0009\x01\x01k\x47\xd0"[..], &string.repeat(2_000), &[255], &[0; 8]].concat();
+    let items = Vec::from_iter(RdbReader::<_>::open(&file[..], u64::MAX).unwrap().map(Result::unwrap));
+    let [FileItem::LargeEntry(large)] = &items[..] else { panic!("the list was decoded") };
+    assert!(restore(&large.value, u64::MAX).unwrap() == Value::List(vec![vec![b'v'; 0x1ef1]; 2_000]));
+}
+
 proptest! {
     #[test]
     fn values_round_trip_through_dump_and_restore(value in value()) {
