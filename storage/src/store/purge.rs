@@ -91,10 +91,11 @@ impl Store {
         }
     }
 
-    /// Runs tombstone GC on about `keys_max` keys of `slot`, starting at the position prefix `from`, or at
-    /// the beginning of the slot if `from` is `None`. Removes all rows of each key that is dead at the GC
-    /// watermark, in one batch per key. Also removes the superseded counter and sibling cells of live keys.
-    /// To continue, call it again with [`PurgeStep::next`] as `from`. May block; calls must not overlap.
+    /// Runs tombstone GC on about `keys_max` keys of `slot`, starting at the position prefix `from`, or at the
+    /// beginning of the slot if `from` is `None`. Removes all rows of each key that is dead at the GC watermark.
+    /// The obsolete elements of a large key are removed first, and its other rows then in one batch. Also removes
+    /// the superseded counter and sibling cells of live keys. To continue, call it again with [`PurgeStep::next`]
+    /// as `from`. May block; calls must not overlap.
     pub fn purge(&self, slot: Slot, from: Option<u64>, keys_max: usize) -> Result<PurgeStep, StorageError> {
         self.check_poison()?;
         let watermark = self.gc_watermarks.for_slot(slot).purgeable;
