@@ -33,7 +33,7 @@ BUGS = {
         ("tombstone GC leaves older rows behind", "storage/src/store/purge.rs", "is_older_row_of_deleted_element\n                || deleted", "deleted"),
         ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).filter", "|_| false).filter"),
     ],
-    ("commands", "key_view::tests::a_pushed_element stream::tests::each"): [
+    ("commands", "key_view::tests::a_pushed_element stream::pending_list::tests::after_a_partition"): [
         ("a trim watermark covers another actor's elements", "commands/src/key_view.rs", " && id.halves().1 == self.env.actor", ""),
         ("a consumer group does not track its last-delivered ID separately for each primary that added entries", "commands/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
     ],

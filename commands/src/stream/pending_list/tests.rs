@@ -207,18 +207,19 @@ fn commands_after_a_failover_do_not_scan_the_entries_of_the_previous_primary() {
 }
 
 #[test]
-fn the_entry_that_ends_an_idle_range_is_delivered_after_a_partition() {
+fn after_a_partition_the_entry_that_ends_an_idle_range_is_delivered_first() {
     let mut replica = Replica::default();
     replica.run(0, "xgroup|create s g 0 mkstream");
     replica.run(1, "xadd 1 f v");
     (2..2_000).for_each(|ms| replica.run(0, &format!("xadd {ms} f v")));
     let mut other_side = Replica { elements: replica.elements.clone(), clock: 1 << 20 };
     other_side.run(1, "xadd 2000 f v");
+    other_side.run(1, "xadd 2002 f v");
     replica.run(0, "xadd 2001 f v");
     replica.run(0, "xreadgroup s g reader 0 noack >");
     for (id, version, content) in other_side.elements.rows() {
         replica.elements.put(id, version, content);
     }
     let expected = run(&mut replica.view(0), "xrange 2000 2000").unwrap();
-    assert_eq!(run(&mut replica.view(0), "xreadgroup s g reader 0 noack >").unwrap(), expected);
+    assert_eq!(run(&mut replica.view(0), "xreadgroup s g reader 1 noack >").unwrap(), expected);
 }
