@@ -24,7 +24,7 @@ import time
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from harness.allowed import is_allowed  # noqa: E402
+from harness.allowed import is_allowed, triggers_redis_bug  # noqa: E402
 from harness.key_lifecycle import EXPIRE_AND_RUN, EXPIRY_WAIT_SECONDS, lifecycle_commands  # noqa: E402
 from harness.random_commands import KEYS, choose_templates, random_command  # noqa: E402
 from harness.resp import RawResp  # noqa: E402
@@ -232,6 +232,7 @@ def random_round(rng):
     """Returns one round of random commands, followed by reads of all keys."""
     templates = choose_templates(rng)
     commands = [random_command(rng, templates) for _ in range(COMMANDS_PER_ROUND)]
+    commands = [command for command in commands if not triggers_redis_bug(command)]
     for db in DATABASES:
         commands += [[b"SELECT", db], *([*read, key] for key in KEYS for read in READ_COMMANDS)]
         commands += [[b"SORT", key, b"ALPHA"] for key in KEYS]

@@ -17,6 +17,19 @@ EXPIRY_TOLERANCES = {b"TTL": 3, b"EXPIRETIME": 3, b"PTTL": 3000, b"PEXPIRETIME":
 FIELD_TIME_COMMANDS = [b"H" + name for name in EXPIRY_TOLERANCES]
 
 
+def triggers_redis_bug(command):
+    """Whether Redis 8.8 mishandles `command` in a way that makes the replies to later commands incomparable."""
+    name, *args = (arg.upper() for arg in command)
+    if name == b"LSET" and len(args) == 3 and re.fullmatch(rb"-?\d+", args[1]):
+        # Redis truncates the index to 32 bits, and so overwrites an element instead of reporting an error.
+        return abs(int(args[1])) >= 1 << 31
+    if name == b"SET" and b"GET" in args[2:]:
+        # Redis sends two replies if the digest is malformed: the old value, and an error.
+        options = zip(args[2:], args[3:])
+        return any(option in (b"IFDEQ", b"IFDNE") and len(digest) != 16 for option, digest in options)
+    return False
+
+
 def is_allowed(command, redis_reply, gyre_reply):
     """Whether the difference between the two servers' raw replies to `command` is acceptable."""
     name = command[0].upper()
@@ -30,6 +43,9 @@ def is_allowed(command, redis_reply, gyre_reply):
     if reply_types == {b"-"} and redis_reply.decode(errors="replace") == gyre_reply.decode():
         # If an error quotes an argument that is not valid UTF-8, Gyre replaces the invalid bytes, and Redis
         # does not.
+        return True
+    if reply_types == {b"-"} and redis_reply[:-2].strip(b"\n").replace(b"\n", b" ") == gyre_reply[:-2]:
+        # Some of Redis's errors quote an argument with its line feeds, which RESP forbids. Gyre replaces them.
         return True
     if name in EXPIRY_TOLERANCES and reply_types == {b":"}:
         # The servers received the command that set the expiry at slightly different times.

@@ -87,8 +87,11 @@ class RawResp:
     def read_reply(self):
         """Reads the next reply and returns its bytes."""
         line = self.reader.readline()
-        if not line.endswith(b"\r\n"):
-            raise ConnectionError("the server closed the connection")
+        # Some of Redis's errors quote an argument without replacing its line feeds.
+        while not line.endswith(b"\r\n"):
+            if not (rest := self.reader.readline()):
+                raise ConnectionError("the server closed the connection")
+            line += rest
         type_byte, count = line[:1], line[1:-2]
         if type_byte in b"$=!" and count != b"-1":
             return line + self.reader.read(int(count) + 2)
