@@ -3,13 +3,15 @@
 //! compact encodings (such as listpacks) on load.
 
 use crate::primitives::{put_length, put_string};
-use crate::{ExpiringField, Value, modules, stream};
+use crate::{Value, modules, stream};
 
 /// The RDB version number in the files and payloads that this crate writes. Redis 5 writes the same number.
 /// Redis rejects only RDB versions that are newer than its own, so Redis 5 and later accept this version.
 pub(crate) const VERSION: u16 = 9;
 /// Redis's type code for a hash with field expiry.
-pub const EXPIRING_HASH: u8 = 24;
+pub(crate) const EXPIRING_HASH: u8 = 24;
+/// The time from which the expiry times of such a hash are counted.
+pub(crate) const BASE_EXPIRY_MS: u64 = 0;
 
 /// Appends the RDB type code of `value`, followed by the encoded value.
 pub(crate) fn put_value(out: &mut Vec<u8>, value: &Value) {
@@ -47,8 +49,7 @@ pub(crate) fn put_header(out: &mut Vec<u8>, value: &Value, item_count: usize) {
     });
     match value {
         Value::Json(_) | Value::Bloom(_) => return,
-        // The time from which the expiry times are counted.
-        Value::ExpiringHash(_) => out.extend(0u64.to_le_bytes()),
+        Value::ExpiringHash(_) => out.extend(BASE_EXPIRY_MS.to_le_bytes()),
         _ => {}
     }
     put_length(out, item_count as u64);
@@ -83,16 +84,4 @@ pub(crate) fn put_items(out: &mut Vec<u8>, value: &Value) {
         Value::Bloom(filter) => modules::put_bloom_filter(out, filter),
         Value::Stream(stream) => stream::put_nodes(out, &stream.entries),
     }
-}
-
-/// The type code and the encoding that Valkey has for a hash with field expiry.
-pub(crate) fn valkey_hash(fields: &[ExpiringField]) -> Vec<u8> {
-    let mut out = vec![22];
-    put_length(&mut out, fields.len() as u64);
-    for (name, value, expiry_ms) in fields {
-        put_string(&mut out, name);
-        put_string(&mut out, value);
-        out.extend(expiry_ms.unwrap_or(u64::MAX).to_le_bytes());
-    }
-    out
 }

@@ -7,6 +7,7 @@ use std::io::{self, Read, Write};
 use crc::{Digest, Table};
 
 use crate::encode::{self, VERSION};
+use crate::field_expiry::{self, VALKEY_EXPIRING_HASH};
 use crate::payload::FUNCTION;
 use crate::primitives;
 use crate::recorder::{Payload, Recorder};
@@ -18,7 +19,10 @@ use crate::{Error, Unsupported, Value, payload};
 const CHECKSUM_VERSION_MIN: u32 = 5;
 
 /// A collection that takes more memory than this stays encoded, however well its payload is compressed.
-const DECODED_BYTES_MAX: u64 = 8 << 20;
+const SMALL_COLLECTION_BYTES_MAX: u64 = 8 << 20;
+
+/// The size of the pieces in which a payload is copied to a file.
+const COPY_BYTES: u64 = 64 << 10;
 
 // The opcodes. Each one identifies a kind of item that does not hold a key.
 const SLOT_INFO: u8 = 244;
@@ -37,7 +41,7 @@ const END: u8 = 255;
 pub enum FileItem<W = Vec<u8>> {
     Entry(DumpEntry),
     /// A collection of at least [`LARGE_PAYLOAD_BYTES_MIN`](crate::LARGE_PAYLOAD_BYTES_MIN), or of eight times
-    /// that once decoded, as a validated `DUMP` payload. Hashes with expiring fields are always decoded.
+    /// that once decoded, as a validated `DUMP` payload.
     LargeEntry(DumpEntry<W>),
     /// The source code of a function library.
     Library(Vec<u8>),
@@ -117,11 +121,11 @@ impl<R: Read, W: Write + Default> RdbReader<R, W> {
 
     fn read_entry(&mut self, type_code: u8, expiry_ms: Option<u64>) -> Result<FileItem<W>, Error> {
         let (db, key, source) = (self.db, self.source.string()?, &mut self.source);
-        let value = if value::is_plain_collection(type_code, self.dialect) {
+        let value = if value::is_unbounded_collection(type_code, self.dialect) {
             source.input.start(type_code);
             let mut is_whole = true;
             let last_part = value::read(source, type_code, self.dialect, Some(&mut |_| is_whole = false))?;
-            match source.input.finish(source.charged_bytes() > DECODED_BYTES_MAX)? {
+            match source.input.finish(self.dialect, source.charged_bytes() > SMALL_COLLECTION_BYTES_MAX)? {
                 Payload::Large(value) => {
                     return Ok(FileItem::LargeEntry(DumpEntry { db, key, value, expiry_ms }));
                 }
@@ -203,16 +207,23 @@ impl<W: Write> RdbWriter<W> {
         expiry_ms: Option<u64>,
         dump_payload: &[u8],
     ) -> Result<(), Error> {
-        let converted;
-        let (mut content, _) = payload::verify_and_split(dump_payload)?;
-        if self.dialect == Dialect::Valkey
-            && content.first() == Some(&encode::EXPIRING_HASH)
-            && let Value::ExpiringHash(fields) = payload::restore(dump_payload, u64::MAX)?
-        {
-            converted = encode::valkey_hash(&fields);
-            content = &converted;
-        }
-        let (type_code, value) = content.split_first().ok_or(Error::Truncated)?;
+        self.add_large_entry(db, key, expiry_ms, || dump_payload, dump_payload.len() as u64)
+    }
+
+    /// Like [`RdbWriter::add_entry`], for a payload that is not in memory. `open` and `payload_bytes` are as for
+    /// [`restore_in_parts`](crate::restore_in_parts).
+    pub fn add_large_entry<R: Read>(
+        &mut self,
+        db: u64,
+        key: &[u8],
+        expiry_ms: Option<u64>,
+        open: impl Fn() -> R,
+        payload_bytes: u64,
+    ) -> Result<(), Error> {
+        let mut content = open().take(payload::verify(open(), payload_bytes)?.0);
+        let mut type_code = [0];
+        content.read_exact(&mut type_code)?;
+        let needs_conversion = self.dialect == Dialect::Valkey && type_code == [encode::EXPIRING_HASH];
         let mut header = Vec::new();
         if self.db != Some(db) {
             header.push(SELECT_DB);
@@ -223,10 +234,19 @@ impl<W: Write> RdbWriter<W> {
             header.push(EXPIRY_MS);
             header.extend_from_slice(&expiry_ms.to_le_bytes());
         }
-        header.push(*type_code);
+        header.push(if needs_conversion { VALKEY_EXPIRING_HASH } else { type_code[0] });
         primitives::put_string(&mut header, key);
         self.put(&header)?;
-        Ok(self.put(value)?)
+        if needs_conversion {
+            let put = |bytes: &[u8]| self.put(bytes);
+            return field_expiry::encode_hash(&open, payload_bytes, Dialect::Valkey, |at_ms| at_ms, put);
+        }
+        let mut piece = Vec::new();
+        while content.by_ref().take(COPY_BYTES).read_to_end(&mut piece)? > 0 {
+            self.put(&piece)?;
+            piece.clear();
+        }
+        Ok(())
     }
 
     /// Writes the end marker and checksum, and returns the output without flushing it.

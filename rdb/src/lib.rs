@@ -11,6 +11,7 @@
 mod aof;
 mod encode;
 mod error;
+mod field_expiry;
 mod file;
 mod lzf;
 mod modules;
@@ -25,8 +26,8 @@ mod tests;
 mod value;
 
 pub use aof::AofReader;
-pub use encode::EXPIRING_HASH;
 pub use error::{Error, Unsupported};
+pub use field_expiry::{is_expiring_hash, map_field_expiries};
 pub use file::{DumpEntry, FileItem, RdbReader, RdbWriter};
 pub use modules::{BloomFilter, BloomLayer, BloomPart};
 pub use payload::{

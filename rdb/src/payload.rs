@@ -50,10 +50,17 @@ pub fn restore_libraries(payload: &[u8], bytes_max: u64) -> Result<Vec<Vec<u8>>,
 
 /// Appends the version and the checksum.
 fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes.extend_from_slice(&VERSION.to_le_bytes());
-    let checksum = CHECKSUM.checksum(&bytes);
-    bytes.extend_from_slice(&checksum.to_le_bytes());
+    let mut checksum = CHECKSUM.digest();
+    checksum.update(&bytes);
+    bytes.extend(footer(checksum, Dialect::Redis));
     bytes
+}
+
+/// The version and the checksum of a payload whose content has passed through `checksum`.
+pub(crate) fn footer(mut checksum: Digest<'static, u64, Table<16>>, dialect: Dialect) -> Vec<u8> {
+    let version = if dialect == Dialect::Valkey { VALKEY_VERSION_MIN } else { VERSION }.to_le_bytes();
+    checksum.update(&version);
+    [&version[..], &checksum.finalize().to_le_bytes()].concat()
 }
 
 /// Encodes the `DUMP` payload of a collection or a string from its [parts](Part), which must be in order. The
@@ -102,10 +109,7 @@ impl PayloadWriter {
 
     /// Appends the version and the checksum, after the last part.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
-        let mut checksum = self.checksum.take().expect("a part has been written");
-        checksum.update(&VERSION.to_le_bytes());
-        out.extend(VERSION.to_le_bytes());
-        out.extend(checksum.finalize().to_le_bytes());
+        out.extend(footer(self.checksum.take().expect("a part has been written"), Dialect::Redis));
     }
 
     fn put_part(&self, out: &mut Vec<u8>, part: &Part, is_first: bool) {
@@ -149,15 +153,21 @@ pub fn restore_in_parts<R: Read>(
     bytes_max: u64,
     sink: &mut dyn FnMut(Part),
 ) -> Result<Value, Error> {
+    let (content_bytes, version) = verify(open(), payload_bytes)?;
+    decode(open().take(content_bytes), version, bytes_max, Some(sink))
+}
+
+/// Like [`verify_and_split`], for a payload of `payload_bytes` bytes that is not in memory. Returns the size of the content.
+pub(crate) fn verify(payload: impl Read, payload_bytes: u64) -> Result<(u64, u16), Error> {
     let content_bytes = payload_bytes.checked_sub(FOOTER_BYTES).ok_or(Error::Checksum)?;
-    let mut source = Source::new(open(), 0);
+    let mut source = Source::new(payload, 0);
     source.start_checksum();
     source.skip(content_bytes)?;
     let version = u16::from_le_bytes(source.array()?);
     if source.finish_checksum() != u64::from_le_bytes(source.array()?) {
         return Err(Error::Checksum);
     }
-    decode(open().take(content_bytes), version, bytes_max, Some(sink))
+    Ok((content_bytes, version))
 }
 
 /// Whether [`restore_in_parts`] can divide the value of the payload that begins with `start`. It cannot divide a string
@@ -180,7 +190,7 @@ fn decode(content: impl Read, version: u16, bytes_max: u64, sink: PartSink<'_>) 
 
 /// Verifies a payload's checksum, and splits the payload. Returns the payload's content (the type code
 /// followed by the value) and its RDB version.
-pub(crate) fn verify_and_split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
+fn verify_and_split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
     let (checksummed_bytes, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
     let (content, version) = checksummed_bytes.split_last_chunk().ok_or(Error::Checksum)?;
     if CHECKSUM.checksum(checksummed_bytes) != u64::from_le_bytes(*checksum) {

@@ -4,8 +4,9 @@ use std::io::{self, Read, Write};
 
 use crc::{Digest, Table};
 
-use crate::encode::VERSION;
+use crate::payload::footer;
 use crate::source::CHECKSUM;
+use crate::value::Dialect;
 
 /// See [`FileItem::LargeEntry`](crate::FileItem::LargeEntry).
 pub const LARGE_PAYLOAD_BYTES_MIN: usize = 1 << 20;
@@ -42,12 +43,11 @@ impl<R, W: Write + Default> Recorder<R, W> {
     }
 
     /// Ends the payload with the version and the checksum. With `is_large`, it counts as large whatever its size.
-    pub(crate) fn finish(&mut self, is_large: bool) -> io::Result<Payload<W>> {
+    pub(crate) fn finish(&mut self, dialect: Dialect, is_large: bool) -> io::Result<Payload<W>> {
         let Recording { mut buffer, output, mut checksum } =
             self.recording.take().expect("the recording has started");
-        buffer.extend(VERSION.to_le_bytes());
         checksum.update(&buffer);
-        buffer.extend(checksum.finalize().to_le_bytes());
+        buffer.extend(footer(checksum, dialect));
         let Some(mut output) = output.or_else(|| is_large.then(W::default)) else {
             return Ok(Payload::Small(buffer));
         };

@@ -359,6 +359,32 @@ fn only_a_large_collection_stays_encoded() {
 }
 
 #[test]
+fn the_expiry_times_of_a_large_hash_are_rewritten_in_either_dialect() {
+    let hash = |offset_ms: u64| {
+        let field = |number: u64| {
+            (
+                number.to_string().into(),
+                vec![b'v'; 1_000],
+                (!number.is_multiple_of(3)).then_some(number + offset_ms),
+            )
+        };
+        Value::ExpiringHash((0..2_000).map(field).collect())
+    };
+    for dialect in [Dialect::Redis, Dialect::Valkey] {
+        let mut writer = RdbWriter::new(Vec::new(), dialect).unwrap();
+        writer.add_entry(0, b"key", None, &dump(&hash(0))).unwrap();
+        let (file, mut mapped) = (writer.finish().unwrap(), Vec::new());
+        let items = Vec::from_iter(RdbReader::<_>::open(&file[..], u64::MAX).unwrap().map(Result::unwrap));
+        let [FileItem::LargeEntry(DumpEntry { value, .. })] = &items[..] else {
+            panic!("the hash was decoded")
+        };
+        assert!(is_expiring_hash(value[0]) && restore(value, u64::MAX).unwrap() == hash(0));
+        map_field_expiries(|| &value[..], value.len() as u64, |at_ms| at_ms + 7, &mut mapped).unwrap();
+        assert!(mapped == dump(&hash(7)));
+    }
+}
+
+#[test]
 fn a_collection_that_is_large_only_once_decompressed_stays_encoded() {
     // An LZF string of 1 + 30 * 264 = 0x1ef1 bytes: one literal byte, and thirty back-references.
     let string = [&[0xc3, 0x40, 92, 0x5e, 0xf1, 0, b'v'][..], &[0xe0, 255, 0].repeat(30)].concat();

@@ -17,10 +17,12 @@ pub enum Dialect {
     Valkey,
 }
 
-/// Whether `type_code` denotes a list, set, sorted set, hash or stream that has any size, and no expiring fields.
-pub(crate) fn is_plain_collection(type_code: u8, dialect: Dialect) -> bool {
-    matches!(type_code, 1..=5 | 14 | 15 | 18 | 19 | 21)
-        || dialect == Dialect::Redis && matches!(type_code, 26 | 27)
+/// Whether `type_code` denotes a list, set, sorted set, hash or stream that can have any size.
+pub(crate) fn is_unbounded_collection(type_code: u8, dialect: Dialect) -> bool {
+    matches!(
+        (type_code, dialect),
+        (1..=5 | 14 | 15 | 18 | 19 | 21, _) | (22, Dialect::Valkey) | (24 | 26 | 27, Dialect::Redis)
+    )
 }
 
 /// Decodes a value of the RDB type `type_code`. `Ok(Err(_))` describes a value that Gyre does not support.

@@ -101,6 +101,15 @@ pub enum CliError {
 }
 
 impl NodeClient {
+    /// The node's address, in the form that the `redis` crate uses.
+    pub fn address(&self) -> ConnectionAddr {
+        let (host, port) = (self.host.clone(), self.port);
+        match &self.tls {
+            None => ConnectionAddr::Tcp(host, port),
+            Some(tls) => ConnectionAddr::TcpTls { host, port, insecure: tls.is_insecure, tls_params: None },
+        }
+    }
+
     /// Opens a RESP3 connection to the node.
     pub fn connect(&self) -> Result<redis::Connection, CliError> {
         let mut settings =
@@ -112,18 +121,10 @@ impl NodeClient {
             settings = settings.set_password(password.as_str());
         }
         let connect = || {
-            let (host, port) = (self.host.clone(), self.port);
+            let info = self.address().into_connection_info()?.set_redis_settings(settings);
             let client = match &self.tls {
-                None => {
-                    let info = ConnectionAddr::Tcp(host, port).into_connection_info()?;
-                    redis::Client::open(info.set_redis_settings(settings))?
-                }
-                Some(tls) => {
-                    let insecure = tls.is_insecure;
-                    let address = ConnectionAddr::TcpTls { host, port, insecure, tls_params: None };
-                    let info = address.into_connection_info()?.set_redis_settings(settings);
-                    redis::Client::build_with_tls(info, tls.certificates()?)?
-                }
+                None => redis::Client::open(info)?,
+                Some(tls) => redis::Client::build_with_tls(info, tls.certificates()?)?,
             };
             let connection = client.get_connection_with_timeout(TIMEOUT)?;
             connection.set_read_timeout(Some(TIMEOUT))?;

@@ -410,26 +410,40 @@ fn many_medium_collections_are_imported_in_bounded_memory() {
     assert_bounded_memory(&cluster);
 }
 
-#[test]
-fn the_importer_does_not_hold_a_large_collection_in_memory() {
-    const LEN: usize = 60_000;
-    let (cluster, dir) = (Cluster::start_with(1, &["--memory", "512mb"]), tempfile::tempdir().unwrap());
-    let payload = dump(&Value::List((0..LEN).map(|number| value(number).into_bytes()).collect()));
-    let mut rdb_file = RdbWriter::new(Vec::new(), gyre_rdb::Dialect::Redis).unwrap();
-    rdb_file.add_entry(0, b"list", None, &payload).unwrap();
-    let file = dir.path().join("dump.rdb");
-    fs::write(&file, rdb_file.finish().unwrap()).unwrap();
+/// Runs `gyre` with `args` against the first node of `cluster`, and asserts that it succeeds in less than `bytes_max` of memory.
+fn assert_succeeds_within(bytes_max: usize, cluster: &Cluster, args: &[&str]) {
     let port = cluster.nodes[0].address().port().to_string();
-    let mut importer =
-        gyre().args(["import", "--port", &port]).arg(&file).stdout(Stdio::null()).spawn().unwrap();
+    let mut process = gyre().args(args).args(["--port", &port]).stdout(Stdio::null()).spawn().unwrap();
     let mut peak_bytes = 0;
-    eventually_equals("the import has succeeded", &Some(true), || {
-        peak_bytes = peak_memory_bytes(importer.id()).unwrap_or(peak_bytes);
-        importer.try_wait().unwrap().map(|status| status.success())
+    eventually_equals(&format!("{args:?} has succeeded"), &Some(true), || {
+        peak_bytes = peak_memory_bytes(process.id()).unwrap_or(peak_bytes);
+        process.try_wait().unwrap().map(|status| status.success())
     });
-    assert!((1..payload.len() as u64).contains(&peak_bytes), "peak of {} MiB", peak_bytes >> 20);
-    let last = cluster.client(0).run(&format!("LRANGE list {} -1", LEN - 1));
-    assert_eq!(last.array(), [Reply::bulk(&value(LEN - 1))]);
+    assert!((1..bytes_max as u64).contains(&peak_bytes), "{args:?}: peak of {} MiB", peak_bytes >> 20);
+}
+
+#[test]
+fn import_and_export_do_not_hold_a_large_collection_in_memory() {
+    const LEN: usize = 60_000;
+    let (source, dir) = (Cluster::start_with(1, &["--memory", "512mb"]), tempfile::tempdir().unwrap());
+    let field = |number: usize| (number.to_string().into(), value(number).into(), Some(1 << 45));
+    let payload = dump(&Value::ExpiringHash((0..LEN).map(field).collect()));
+    let mut rdb_file = RdbWriter::new(Vec::new(), gyre_rdb::Dialect::Valkey).unwrap();
+    rdb_file.add_entry(0, b"hash", None, &payload).unwrap();
+    let (file, url) = (dir.path().join("dump.rdb"), format!("redis://{}", source.nodes[0].address()));
+    fs::write(&file, rdb_file.finish().unwrap()).unwrap();
+    let (file, target) = (file.to_str().unwrap(), Cluster::start_with(1, &["--memory", "512mb"]));
+    assert_succeeds_within(payload.len(), &source, &["import", file]);
+    assert_succeeds_within(payload.len(), &target, &["import", &url]);
+    assert_succeeds_within(payload.len(), &target, &["export", file]);
+    // A command turns the exported file into an append-only file.
+    fs::File::options().append(true).open(file).unwrap().write_all(&encode_commands(&["DEL other"])).unwrap();
+    source.client(0).run("FLUSHALL");
+    assert_succeeds_within(payload.len(), &source, &["import", file]);
+    assert_succeeds_within(payload.len(), &target, &["import", "--verify", &url]);
+    let mut client = source.client(0);
+    assert_eq!(client.run(&format!("HGET hash {}", LEN - 1)), Reply::bulk(&value(LEN - 1)));
+    assert_eq!(client.run("HPEXPIRETIME hash FIELDS 1 0").array(), [Reply::Integer(1 << 45)]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::BackupError;
 use super::contents::{Backup, now};
 use crate::client::databases::is_client_db;
 use crate::operator::import::compare::Comparer;
+use crate::operator::import::payload::Payload;
 use crate::operator::import::server::{DumpedKey, database_sizes, for_each_page};
 use crate::operator::import::sink::{self, Sink};
 use crate::operator::status::{NodeClient, key_count_text};
@@ -96,7 +97,8 @@ fn dump(name: &[u8], record: &Record, now: UnixMillis) -> Option<DumpedKey> {
         Some(text) => gyre_rdb::dump(&gyre_rdb::Value::String(text.into_owned())),
         None => to_payload(&key_view(record, now, 0))?,
     };
-    Some(DumpedKey { name: name.to_vec(), expiry_ms: record.expiry(now).map(|at| at.0), payload })
+    let expiry_ms = record.expiry(now).map(|at| at.0);
+    Some(DumpedKey { name: name.to_vec(), expiry_ms, payload: Payload::Memory(payload) })
 }
 
 /// Gives `key` the siblings of `record`, which a `DUMP` payload cannot hold. Returns whether it had others.

@@ -100,6 +100,11 @@ impl ImportError {
         ImportError::Server { name: name.to_string(), reason }
     }
 
+    /// An error in a payload, which may be in a temporary file.
+    pub(super) fn payload(error: impl Into<gyre_rdb::Error>) -> ImportError {
+        ImportError::file(&std::env::temp_dir(), error)
+    }
+
     pub(super) fn staging(error: impl Display) -> ImportError {
         ImportError::Staging { reason: error.to_string() }
     }

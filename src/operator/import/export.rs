@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use gyre_rdb::{Dialect, RdbWriter};
 
+use super::dump_connection::DumpConnection;
 use super::server::{ExpirySource, PROGRESS_TEMPLATE, databases, for_each_key, libraries};
 use super::{ImportError, TransferSummary, sink};
 use crate::operator::status::{NodeClient, progress_bar};
@@ -50,10 +51,17 @@ fn write_rdb_file(
     }
     let (databases, key_count) = databases(&mut connection).map_err(|error| client.error(&error))?;
     let (bar, mut summary) = (progress_bar(key_count, PROGRESS_TEMPLATE), TransferSummary::default());
+    let mut connection = DumpConnection::to_node(client)?;
     for db in databases {
         for_each_key(&mut connection, &name, (db, ExpirySource::Relative { skew_ms: 0 }), &bar, |key| {
             summary.keys_written += 1;
-            let write_result = file.add_entry(db, &key.name, key.expiry_ms, &key.payload);
+            let write_result = file.add_large_entry(
+                db,
+                &key.name,
+                key.expiry_ms,
+                || key.payload.reader(),
+                key.payload.bytes(),
+            );
             write_result.map_err(|error| ImportError::file(path, error))
         })?;
     }

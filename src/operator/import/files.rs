@@ -14,6 +14,7 @@ use gyre_rdb::{AofReader, DumpEntry, FileItem, Value, dump};
 use indicatif::ProgressBar;
 
 use super::compression::decompress;
+use super::payload::Payload;
 use super::replay::{AofReplay, postponed_expiry_ms};
 use super::sink::{ImportValue, Sink, load_library};
 use super::{ImportError, TransferSummary};
@@ -180,6 +181,7 @@ fn import_rdb<R: BufRead>(
                 queue_entry(&mut sink, summary, &entry, entry.expiry_ms.map(map_expiry))?;
             }
             Ok(FileItem::LargeEntry(DumpEntry { db, key, value, expiry_ms })) => {
+                let value = Payload::map_field_expiries(value, map_expiry).map_err(to_error)?;
                 sink.write_large(db, &key, expiry_ms.map(map_expiry), value)?;
             }
             Err(read_error) => error = Some(read_error),

@@ -7,11 +7,9 @@ use std::time::Duration;
 use gyre_rdb::{Part, Value};
 use redis::{Arg, Cmd, Connection, RedisResult};
 
-use super::payload::LargePayload;
+use super::payload::Payload;
 use crate::worker::node::wall_us;
 
-/// A smaller `DUMP` payload always fits in one `RESTORE`.
-pub(super) const PAYLOAD_BYTES_MIN: usize = gyre_rdb::LARGE_PAYLOAD_BYTES_MIN;
 /// The position of the payload in a `RESTORE` command.
 const PAYLOAD_INDEX: usize = 3;
 /// The approximate size of the commands in one round trip.
@@ -22,7 +20,7 @@ const TIME_MAX: Duration = Duration::from_secs(3_600);
 /// A large collection, and the options of its `RESTORE`.
 #[derive(Debug)]
 pub(super) struct LargeCollection {
-    pub(super) payload: LargePayload,
+    pub(super) payload: Payload,
     pub(super) expiry_ms: Option<u64>,
     pub(super) keep_existing: bool,
 }

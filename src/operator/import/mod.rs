@@ -8,15 +8,18 @@
 
 pub(super) mod compare;
 mod compression;
+mod digest;
+mod dump_connection;
 mod error;
 mod export;
 mod files;
 mod follow;
 mod large;
-mod payload;
+pub(super) mod payload;
 mod replay;
 pub(super) mod server;
 pub(super) mod sink;
+mod socket;
 mod source;
 mod staging;
 mod users;

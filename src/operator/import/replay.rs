@@ -23,6 +23,7 @@ use gyre_protocol::{Args, OwnedArgs};
 use gyre_rdb::{AofReader, Error};
 use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
 
+use super::dump_connection::DumpConnection;
 use super::server::{self, ExpirySource};
 use super::sink::{self, Sink, is_permanent};
 use super::staging::StagingNode;
@@ -210,6 +211,7 @@ impl AofReplay {
         let (databases, key_count) = server::databases(connection).map_err(ImportError::staging)?;
         let (mut sink, bar) =
             (Sink::open(target, keep_existing)?, progress_bar(key_count, server::PROGRESS_TEMPLATE));
+        let connection = &mut DumpConnection::to_node(&self.staging.client).map_err(ImportError::staging)?;
         for db in databases {
             server::for_each_key(connection, STAGING_NAME, (db, ExpirySource::Absolute), &bar, |mut key| {
                 if !incomplete_keys.is_empty() && incomplete_keys.contains(&(db, key.name.clone())) {
@@ -223,11 +225,7 @@ impl AofReplay {
                     if is_postponed(&expiry_ms) { expiry_ms - POSTPONEMENT_MS } else { expiry_ms }
                 };
                 key.expiry_ms = key.expiry_ms.map(original);
-                if key.payload.first() == Some(&gyre_rdb::EXPIRING_HASH) {
-                    let mut hash = gyre_rdb::restore(&key.payload, u64::MAX).map_err(ImportError::staging)?;
-                    hash.map_field_expiries(original);
-                    key.payload = gyre_rdb::dump(&hash);
-                }
+                key.payload = key.payload.map_field_expiries(original).map_err(ImportError::payload)?;
                 key.queue_write(db, &mut sink)
             })?;
         }

@@ -12,10 +12,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use gyre_commands::error::ErrorCode;
-use gyre_rdb::restore;
 use indicatif::ProgressBar;
-use redis::{Connection, ConnectionLike, FromRedisValue, RedisError, Value};
+use redis::{Connection, FromRedisValue, RedisError, RedisResult, Value};
 
+use super::dump_connection::{DumpConnection, Reply};
+use super::payload::Payload;
 use super::sink::{ImportValue, Sink, connect, load_library};
 use super::source::Shard;
 use super::{ImportError, TransferSummary, users};
@@ -27,7 +28,7 @@ const SCAN_COUNT: usize = 1_000;
 /// The initial number of keys per pipeline. The size of each later pipeline is chosen so that its replies add
 /// up to about `PIPELINE_REPLY_BYTES`.
 const PIPELINE_KEYS_INITIAL: usize = 64;
-const PIPELINE_REPLY_BYTES: usize = 4 << 20;
+const PIPELINE_REPLY_BYTES: u64 = 4 << 20;
 /// The maximum size of a string that is decoded and written with `SET`. A longer string is passed to
 /// `RESTORE` as a `DUMP` payload.
 const STRING_BYTES_MAX: u64 = 1 << 30;
@@ -41,19 +42,31 @@ pub struct DumpedKey {
     /// When the key expires, as a Unix time in milliseconds.
     pub expiry_ms: Option<u64>,
     /// The reply to `DUMP`.
-    pub payload: Vec<u8>,
+    pub payload: Payload,
 }
 
 impl DumpedKey {
+    /// The key `name`, according to the replies to `DUMP` and to [`ExpirySource::command`]; `None` if it does not exist.
+    pub(super) fn new(name: Vec<u8>, dump: Reply, ttl: i64, base_time_ms: u64) -> Option<DumpedKey> {
+        let expiry_ms = (ttl >= 0).then(|| ttl.saturating_add_unsigned(base_time_ms).unsigned_abs());
+        Some(DumpedKey { name, expiry_ms, payload: dump.into_payload().filter(|_| ttl >= -1)? })
+    }
+
     /// Queues a command that writes this key to database `db`.
-    pub fn queue_write(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
-        // A payload whose first byte is 0 holds a string. Decode it, because `SET` is faster than `RESTORE`.
-        let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
-        let value = match &string {
-            Some(Ok(gyre_rdb::Value::String(string))) => ImportValue::String(string),
-            _ => ImportValue::DumpPayload(&self.payload),
-        };
-        sink.queue_key(db, &self.name, self.expiry_ms, value)
+    pub fn queue_write(self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
+        let DumpedKey { name, expiry_ms, payload } = self;
+        // The type code 0 denotes a string. Decode it, because `SET` is faster than `RESTORE`.
+        if payload.type_code().map_err(ImportError::payload)? == Some(0)
+            && let Ok(gyre_rdb::Value::String(string)) =
+                gyre_rdb::restore(&payload.load().map_err(ImportError::payload)?, STRING_BYTES_MAX)
+        {
+            return sink.queue_key(db, &name, expiry_ms, ImportValue::String(&string));
+        }
+        if payload.is_large() {
+            return sink.write_large(db, &name, expiry_ms, payload);
+        }
+        let payload = payload.load().map_err(ImportError::payload)?;
+        sink.queue_key(db, &name, expiry_ms, ImportValue::DumpPayload(&payload))
     }
 }
 
@@ -125,6 +138,7 @@ pub(super) fn import(
         copy_libraries(target, shard, connection, &mut summary)?;
         let (databases, key_count) = shard_databases(shard, connection)?;
         let bar = progress_bar(key_count, PROGRESS_TEMPLATE);
+        let connection = &mut shard.connect_for_dumps()?;
         for db in databases {
             for_each_key(connection, &shard.name(), (db, expiry_source), &bar, |key| {
                 key.queue_write(db, &mut sink)
@@ -256,124 +270,90 @@ pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Red
 
 /// Calls `visit` with each key of database `db`, and advances `bar`. `name` identifies the server in errors.
 pub(super) fn for_each_key(
-    connection: &mut impl ConnectionLike,
+    connection: &mut DumpConnection,
     name: &str,
     (db, expiry_source): (u64, ExpirySource),
     bar: &ProgressBar,
     mut visit: impl FnMut(DumpedKey) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
     let to_error = |error: RedisError| ImportError::server(name, &error);
-    redis::cmd("SELECT").arg(db).exec(connection).map_err(to_error)?;
-    let (mut cursor, mut key_names): (u64, Vec<Vec<u8>>) =
-        redis::cmd("SCAN").arg(0).arg("COUNT").arg(SCAN_COUNT).query(connection).map_err(to_error)?;
-    let (mut pipeline_keys, expiry_command) = (PIPELINE_KEYS_INITIAL, expiry_source.command());
-    while !key_names.is_empty() || cursor != 0 {
-        let remaining_names = key_names.split_off(pipeline_keys.min(key_names.len()));
-        let mut pipe = redis::pipe();
-        for name in &key_names {
-            pipe.cmd(expiry_command).arg(name).cmd("DUMP").arg(name).cmd(expiry_command).arg(name);
+    connection.request(redis::pipe().cmd("SELECT").arg(db)).map_err(to_error)?;
+    let (mut cursor, mut pipeline_keys) = (0u64, PIPELINE_KEYS_INITIAL);
+    loop {
+        let page = connection.request(redis::pipe().cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_COUNT));
+        let page = page.and_then(|mut replies| replies.take().parse::<(u64, Vec<Vec<u8>>)>());
+        let (next_cursor, mut names) = page.map_err(to_error)?;
+        while !names.is_empty() {
+            let batch = Vec::from_iter(names.drain(..pipeline_keys.min(names.len())));
+            let key_count = batch.len() as u64;
+            let keys = read_keys(connection, batch, expiry_source).map_err(to_error)?;
+            let bytes = keys.iter().map(|key| key.payload.bytes()).sum();
+            let fitting_keys = (key_count * PIPELINE_REPLY_BYTES).checked_div(bytes);
+            pipeline_keys = fitting_keys
+                .and_then(|count| count.try_into().ok())
+                .unwrap_or(SCAN_COUNT)
+                .clamp(1, SCAN_COUNT);
+            keys.into_iter().try_for_each(&mut visit)?;
+            bar.inc(key_count);
         }
-        // Send the next `SCAN` in the same pipeline as the reads of the last keys of the current page.
-        let includes_scan = remaining_names.is_empty() && cursor != 0;
-        if includes_scan {
-            pipe.cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_COUNT);
+        if next_cursor == 0 {
+            return Ok(());
         }
-        let (reply_count, sent_at) = (key_names.len() * 3 + usize::from(includes_scan), Instant::now());
-        let replies =
-            connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, reply_count).map_err(to_error)?;
-        let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(to_error));
-        let (mut bytes, key_count, base_time_ms) = (0, key_names.len(), expiry_source.base_time_ms());
-        let elapsed = sent_at.elapsed();
-        for name in key_names {
-            let mut next_reply = || replies.next().unwrap_or(Ok(Value::Nil));
-            let (ttl_before, mut payload, mut ttl) = (next_reply()?, next_reply()?, next_reply()?);
-            let mut base_time_ms = base_time_ms;
-            if !is_same_expiry(&ttl_before, &ttl, elapsed) {
-                let mut transaction = redis::pipe();
-                transaction.atomic().cmd("DUMP").arg(&name).cmd(expiry_command).arg(&name);
-                (payload, ttl) = transaction.query(connection).map_err(to_error)?;
-                base_time_ms = expiry_source.base_time_ms();
-            }
-            bar.inc(1);
-            // Skip a key that was deleted since the `SCAN`.
-            if let (Value::BulkString(payload), Value::Int(ttl @ -1..)) = (payload, ttl) {
-                bytes += payload.len();
-                let expiry_ms = (ttl >= 0).then(|| ttl.saturating_add_unsigned(base_time_ms).unsigned_abs());
-                visit(DumpedKey { name, expiry_ms, payload })?;
-            }
-        }
-        key_names = remaining_names;
-        if let Some(page) = replies.next() {
-            (cursor, key_names) = redis::from_redis_value(page?).map_err(|error| to_error(error.into()))?;
-        }
-        pipeline_keys = (key_count * PIPELINE_REPLY_BYTES)
-            .checked_div(bytes)
-            .map_or(SCAN_COUNT, |fitting_keys| fitting_keys.clamp(1, SCAN_COUNT));
+        cursor = next_cursor;
     }
-    Ok(())
+}
+
+/// Reads the keys `names` in one pipeline, and omits those that do not exist.
+fn read_keys(
+    connection: &mut DumpConnection,
+    names: Vec<Vec<u8>>,
+    expiry_source: ExpirySource,
+) -> RedisResult<Vec<DumpedKey>> {
+    let (mut pipeline, mut keys, expiry_command) = (redis::pipe(), Vec::new(), expiry_source.command());
+    for name in &names {
+        pipeline.cmd(expiry_command).arg(name).cmd("DUMP").arg(name).cmd(expiry_command).arg(name);
+    }
+    let sent_at = Instant::now();
+    let mut replies = connection.request(&pipeline)?;
+    let (elapsed, base_time_ms) = (sent_at.elapsed(), expiry_source.base_time_ms());
+    for name in names {
+        let (ttl_before, payload, ttl) = (replies.take().parse()?, replies.take(), replies.take().parse()?);
+        if is_same_expiry(ttl_before, ttl, elapsed) {
+            keys.extend(DumpedKey::new(name, payload, ttl, base_time_ms));
+            continue;
+        }
+        let mut transaction = redis::pipe();
+        transaction.cmd("MULTI").cmd("DUMP").arg(&name).cmd(expiry_command).arg(&name).cmd("EXEC");
+        let [payload, ttl] = connection.request(&transaction)?.take_after(3).into_array()?;
+        keys.extend(DumpedKey::new(name, payload, ttl.parse()?, expiry_source.base_time_ms()));
+    }
+    Ok(keys)
 }
 
 /// Whether two replies to `PTTL` or `PEXPIRETIME`, which the server computed at most `elapsed` apart,
 /// describe the same expiry. A negative reply means that the key has no expiry or does not exist.
-fn is_same_expiry(first: &Value, second: &Value, elapsed: Duration) -> bool {
-    match (first, second) {
-        (Value::Int(first @ 0..), Value::Int(second @ 0..)) => {
-            u128::try_from(first - second).is_ok_and(|decrease_ms| decrease_ms <= elapsed.as_millis() + 1)
-        }
-        _ => first == second,
+fn is_same_expiry(first: i64, second: i64, elapsed: Duration) -> bool {
+    if first < 0 || second < 0 {
+        return first == second;
     }
+    u128::try_from(first - second).is_ok_and(|decrease_ms| decrease_ms <= elapsed.as_millis() + 1)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
-
-    use redis::RedisResult;
-
+    use super::super::dump_connection::tests::mock_connection;
     use super::super::source::database_in_url;
     use super::*;
 
-    /// A mock server that answers each command with the next reply from its queue.
-    struct MockServer(VecDeque<Value>);
-
-    impl ConnectionLike for MockServer {
-        fn req_packed_command(&mut self, _: &[u8]) -> RedisResult<Value> {
-            Ok(self.0.pop_front().unwrap())
-        }
-
-        fn req_packed_commands(&mut self, _: &[u8], skipped: usize, count: usize) -> RedisResult<Vec<Value>> {
-            Ok(self.0.drain(..skipped + count).skip(skipped).collect())
-        }
-
-        fn get_db(&self) -> i64 {
-            0
-        }
-
-        fn check_connection(&mut self) -> bool {
-            true
-        }
-
-        fn is_open(&self) -> bool {
-            true
-        }
-    }
-
-    fn bulk(text: &str) -> Value {
-        Value::BulkString(text.into())
-    }
-
-    /// Reads the only key of a server that reports `ttls` before and after the `DUMP`. If the key is read
+    /// Reads the only key of a server that reports the given TTLs before and after the `DUMP`. If the key is read
     /// again in a transaction, the server returns a new value without an expiry. Returns the payload and the
     /// expiry time that are imported.
-    fn read_key(ttls: [i64; 2]) -> (Vec<u8>, Option<u64>) {
-        let scan = [Value::Okay, Value::Array(vec![bulk("0"), Value::Array(vec![bulk("key")])])];
-        let reads = [Value::Int(ttls[0]), bulk("old"), Value::Int(ttls[1])];
-        let transaction =
-            [Value::Okay, Value::Okay, Value::Okay, Value::Array(vec![bulk("new"), Value::Int(-1)])];
-        let mut server = MockServer(scan.into_iter().chain(reads).chain(transaction).collect());
+    fn read_key([before, after]: [i64; 2]) -> (Vec<u8>, Option<u64>) {
+        let (scan, transaction) = ("+OK *2 $1 0 *1 $3 key", "+OK +QUEUED +QUEUED *2 $3 new :-1");
+        let mut server = mock_connection(&format!("{scan} :{before} $3 old :{after} {transaction} "));
         let (source, mut keys) = ((0, ExpirySource::Relative { skew_ms: 0 }), Vec::new());
         let collect = |key: DumpedKey| {
-            keys.push((key.payload, key.expiry_ms));
+            keys.push((key.payload.load().unwrap().into_owned(), key.expiry_ms));
             Ok(())
         };
         for_each_key(&mut server, "source", source, &ProgressBar::hidden(), collect).unwrap();

@@ -12,8 +12,9 @@ use gyre_commands::error::ErrorCode;
 use parking_lot::Mutex;
 use redis::{Cmd, ConnectionLike, ServerError, Value};
 
-use super::large::{LargeCollection, PAYLOAD_BYTES_MIN};
-use super::payload::LargePayload;
+use super::large::LargeCollection;
+use super::payload::Payload;
+use super::socket::IO_TIMEOUT;
 use super::{ImportError, TransferSummary};
 use crate::operator::status::{CliError, NodeClient};
 
@@ -28,9 +29,6 @@ const CONCURRENT_BATCH_BYTES_MAX: usize = 2 * BATCH_BYTES;
 /// time, so the pauses total 45 seconds.
 const ATTEMPTS_MAX: u32 = 10;
 const BACKOFF_STEP: Duration = Duration::from_secs(1);
-/// Timeout for sending each request and for receiving each reply. It is long because `RESTORE` of a large
-/// collection is slow.
-pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The value of a key.
 #[derive(Clone, Copy, Debug)]
@@ -91,9 +89,9 @@ impl Sink {
         value: ImportValue<'_>,
     ) -> Result<(), ImportError> {
         if let ImportValue::DumpPayload(payload) = value
-            && payload.len() >= PAYLOAD_BYTES_MIN
+            && payload.len() >= gyre_rdb::LARGE_PAYLOAD_BYTES_MIN
         {
-            return self.write_large(db, key, expiry_ms, payload.to_vec().into());
+            return self.write_large(db, key, expiry_ms, Payload::Memory(payload.to_vec()));
         }
         self.queue_command(db, key, &command(key, expiry_ms, value, self.keep_existing))
     }
@@ -105,7 +103,7 @@ impl Sink {
         db: u64,
         key: &[u8],
         expiry_ms: Option<u64>,
-        payload: LargePayload,
+        payload: Payload,
     ) -> Result<(), ImportError> {
         self.flush()?;
         let large = LargeCollection { payload, expiry_ms, keep_existing: self.keep_existing };

@@ -1,7 +1,6 @@
 //! A running Redis server or Redis Cluster to import from.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use gyre_commands::error::ErrorCode;
 use gyre_storage::{SLOTS, SlotRange, SlotSet};
@@ -10,12 +9,9 @@ use redis::{
 };
 
 use super::ImportError;
-use super::sink::IO_TIMEOUT;
-use crate::operator::status::error_code;
-
-/// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
-/// server treats the TLS handshake as an incomplete request, and waits indefinitely for the rest.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+use super::dump_connection::DumpConnection;
+use super::socket::{CONNECT_TIMEOUT, IO_TIMEOUT};
+use crate::operator::status::{ClientTlsOptions, error_code};
 
 /// A standalone server, or one master of a Redis Cluster.
 #[derive(Clone)]
@@ -72,6 +68,18 @@ impl Shard {
 
     pub(super) fn connect(&self) -> Result<Connection, ImportError> {
         connect(self.info.clone()).map_err(self.error())
+    }
+
+    /// A connection for reading keys.
+    pub(super) fn connect_for_dumps(&self) -> Result<DumpConnection, ImportError> {
+        let settings = self.info.redis_settings();
+        DumpConnection::open(self.info.addr(), &self.tls_options(), settings.username(), settings.password())
+            .map_err(self.error())
+    }
+
+    pub(super) fn tls_options(&self) -> ClientTlsOptions {
+        let is_insecure = matches!(self.info.addr(), ConnectionAddr::TcpTls { insecure: true, .. });
+        ClientTlsOptions { is_insecure, ..ClientTlsOptions::default() }
     }
 
     /// A connection on which every step fails after `timeout`.

@@ -45,6 +45,7 @@ pub(super) fn verify(target: &NodeClient, shards: &[Shard]) -> Result<u64, Impor
         let mut report_all = |differences: Vec<Difference>| {
             differences.iter().for_each(|Difference { db, key, reason }| report(*db, &key.name, reason));
         };
+        let connection = &mut shard.connect_for_dumps()?;
         for db in databases {
             for_each_key(connection, &shard.name(), (db, expiry_source), &bar, |key| {
                 key_count += 1;

@@ -15,11 +15,12 @@ use gyre_rdb::{AofReader, FileItem, RdbReader};
 use gyre_storage::SlotSet;
 use gyre_storage::key::slot_of;
 use parking_lot::Mutex;
-use redis::{Connection, ConnectionLike, RedisResult, Value};
+use redis::{Connection, RedisResult, Value};
 
 use super::batch::{Key, Write, dirty_keys, keys_to_probe};
 use super::link::{OUTAGE_DURATION_MAX, RETRY_INTERVAL, Session};
 use super::progress::{Position, Progress};
+use crate::operator::import::dump_connection::DumpConnection;
 use crate::operator::import::files::{DECODED_BYTES_MAX, queue_entry};
 use crate::operator::import::server::{
     DumpedKey, ExpirySource, copy_libraries, database_sizes, for_each_page,
@@ -43,7 +44,7 @@ pub(super) struct Applier {
     target: NodeClient,
     progress: Arc<Mutex<Progress>>,
     /// Each connection is `None` after an error.
-    source: Option<Connection>,
+    source: Option<DumpConnection>,
     cluster: Option<Connection>,
     sink: Sink,
     expiry_source: ExpirySource,
@@ -73,8 +74,8 @@ impl Applier {
         target: &NodeClient,
         progress: Arc<Mutex<Progress>>,
     ) -> Result<Applier, ImportError> {
-        let mut source = shard.connect()?;
-        let expiry_source = ExpirySource::of(&mut source);
+        let expiry_source = ExpirySource::of(&mut shard.connect()?);
+        let mut source = shard.connect_for_dumps()?;
         let own_name = (0u64..)
             .map(|number| format!("gyre-import:{number}").into_bytes())
             .find(|name| shard.slots.is_empty() || shard.slots.contains(slot_of(name)));
@@ -224,10 +225,9 @@ impl Applier {
     /// Asks the source for the keys of a command that Gyre does not know.
     fn key_names(&mut self, args: &OwnedArgs) -> Result<Vec<Vec<u8>>, ImportError> {
         let names = self.ask_source(|source| {
-            redis::cmd("COMMAND")
-                .arg("GETKEYS")
-                .arg(Vec::from_iter(args.from(0)))
-                .query(source)
+            source
+                .request(redis::pipe().cmd("COMMAND").arg("GETKEYS").arg(Vec::from_iter(args.from(0))))
+                .and_then(|mut replies| replies.take().parse())
                 .map(Some)
                 .or_else(|error| if error.code() == Some("ERR") { Ok(None) } else { Err(error) })
         })?;
@@ -314,11 +314,11 @@ impl Applier {
     /// Runs `request` on the source, and repeats it until the source is reachable.
     fn ask_source<T>(
         &mut self,
-        request: impl Fn(&mut Connection) -> RedisResult<T>,
+        request: impl Fn(&mut DumpConnection) -> RedisResult<T>,
     ) -> Result<T, ImportError> {
         let started_at = Instant::now();
         loop {
-            let error = match self.source.take().map_or_else(|| self.shard.connect(), Ok) {
+            let error = match self.source.take().map_or_else(|| self.shard.connect_for_dumps(), Ok) {
                 Ok(mut source) => match request(&mut source) {
                     Ok(reply) => {
                         self.source = Some(source);
@@ -361,7 +361,7 @@ fn send<'a>(
 
 /// Reads each of `keys` together with the replication offset at which it has that value.
 fn fetch(
-    source: &mut Connection,
+    source: &mut DumpConnection,
     expiry_source: ExpirySource,
     keys: &[Key],
 ) -> RedisResult<Vec<(u64, Option<DumpedKey>)>> {
@@ -378,24 +378,12 @@ fn fetch(
             .cmd("ROLE")
             .cmd("EXEC");
     }
-    let replies = source.req_packed_commands(&pipeline.get_packed_pipeline(), 0, pipeline.len())?;
-    let replies = replies.into_iter().map(Value::extract_error).collect::<RedisResult<Vec<_>>>()?;
-    let results = replies.into_iter().filter(|reply| matches!(reply, Value::Array(_)));
-    results
-        .zip(keys)
-        .map(|(result, (_, name))| {
-            let (payload, expiry, role): (Option<Vec<u8>>, i64, Vec<Value>) =
-                redis::from_redis_value(result)?;
-            let expiry_ms =
-                u64::try_from(expiry).ok().map(|ms| ms.saturating_add(expiry_source.base_time_ms()));
-            Ok((
-                role_offset(&role)?,
-                payload.filter(|_| expiry >= -1).map(|payload| DumpedKey {
-                    name: name.clone(),
-                    expiry_ms,
-                    payload,
-                }),
-            ))
+    let mut replies = source.request(&pipeline)?;
+    keys.iter()
+        .map(|(_, name)| {
+            let [payload, expiry, role] = replies.take_after(5).into_array()?;
+            let key = DumpedKey::new(name.clone(), payload, expiry.parse()?, expiry_source.base_time_ms());
+            Ok((role_offset(&role.parse::<Vec<Value>>()?)?, key))
         })
         .collect()
 }

@@ -12,10 +12,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::progress::{Position, Progress};
-use super::socket::{self, Stream};
 use super::spool::{SpoolReader, SpoolWriter, spool};
 use crate::operator::import::ImportError;
-use crate::operator::import::sink::IO_TIMEOUT;
+use crate::operator::import::socket::{self, IO_TIMEOUT, Stream};
 use crate::operator::import::source::Shard;
 
 const ACK_INTERVAL: Duration = Duration::from_millis(200);
@@ -76,9 +75,7 @@ impl Link {
     }
 
     fn replicate(&mut self) -> io::Result<Infallible> {
-        let (stream, socket) = socket::connect(self.shard.info.addr())?;
-        socket.set_read_timeout(Some(IO_TIMEOUT))?;
-        socket.set_write_timeout(Some(IO_TIMEOUT))?;
+        let (stream, socket) = socket::connect(self.shard.info.addr(), &self.shard.tls_options())?;
         let connection = &mut BufReader::with_capacity(BUFFER_BYTES, stream);
         self.synchronize(connection)?;
         self.progress.lock().is_linked = true;

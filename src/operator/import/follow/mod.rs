@@ -7,7 +7,6 @@ mod apply;
 mod batch;
 mod link;
 mod progress;
-mod socket;
 mod spool;
 
 use std::path::Path;
