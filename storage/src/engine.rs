@@ -89,7 +89,7 @@ pub(crate) trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Like [`Engine::wait_for_flush_backlog`], for a writer of a family other than [`Family::Rows`].
+    /// Pauses a background writer of a family, for a limited time, while flushes or compactions are behind.
     fn throttle_writes(&self, _family: Family) {}
 
     /// The directory of the engine's files, if it has any.

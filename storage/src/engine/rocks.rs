@@ -310,7 +310,7 @@ impl Engine for RocksEngine {
     }
 
     fn throttle_writes(&self, family: Family) {
-        backlog::throttle(|| self.database().is_ok_and(|db| backlog::is_backlogged(&db, family)));
+        backlog::throttle(|| self.database().map_or(0, |db| backlog::pauses_due(&db, family)));
     }
 
     fn compact_family(&self, column_family: Family) -> Result<(), StorageError> {

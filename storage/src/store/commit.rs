@@ -8,6 +8,7 @@ use crate::batch::{Batch, ParsedRow};
 use crate::cache;
 use crate::changes::KeyChange;
 use crate::error::StorageError;
+use crate::family::Family;
 use crate::key::{KeyRef, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 use crate::options::FsyncPolicy;
 use crate::row::{Cell, Row, is_same_process};
@@ -31,10 +32,11 @@ impl Store {
         result
     }
 
-    /// Like [`Store::commit`], but for bulk writes from a thread that may block. If too many memtables are
-    /// waiting to be flushed, it first waits for those flushes, so that the bulk write does not make the
+    /// Like [`Store::commit`], but for bulk writes from a thread that may block. If flushes or compactions
+    /// are behind, it first waits for them, so that the bulk write does not make the
     /// engine stall other threads' commits. Only one thread at a time should call it.
     pub fn commit_with_backpressure(&self, batch: &mut Batch) -> Result<(), StorageError> {
+        self.engine.throttle_writes(Family::Rows);
         // Ignore an error here: the commit below will hit the same error and report it.
         let _ = self.engine.wait_for_flush_backlog();
         self.commit(batch)

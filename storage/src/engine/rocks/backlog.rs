@@ -13,17 +13,34 @@ const LEVEL0_FILES_MAX: u64 = 16;
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// A writer continues after this many pauses, because compactions may be disabled or failing.
-const PAUSES_MAX: usize = 2_000;
+const PAUSES_MAX: u64 = 2_000;
 
-/// Whether `family` has a memtable that waits to be flushed, or many files that wait to be compacted.
-pub(super) fn is_backlogged(db: &DB, family: Family) -> bool {
-    let Some(handle) = db.cf_handle(family.name()) else { return false };
-    let immutable_memtables = db.property_int_value_cf(&handle, properties::NUM_IMMUTABLE_MEM_TABLE);
-    let level0_files = db.property_int_value_cf(&handle, properties::num_files_at_level(0));
-    immutable_memtables.ok().flatten() > Some(0) || level0_files.ok().flatten() >= Some(LEVEL0_FILES_MAX)
+/// The limits of the pauses for a backlog that other writers may have caused. They double with each further file.
+const SHARED_PAUSES_MIN: u64 = 10;
+const SHARED_PAUSES_MAX: u64 = 320;
+
+/// The number of pauses that a writer to `family` should make before its next batch, unless the backlog shrinks.
+///
+/// Every family counts: the writer fills the write-ahead log, whose size limit forces flushes of the others, and one
+/// long compaction delays theirs. Clients write rows too, so a backlog of rows only slows the writer down.
+pub(super) fn pauses_due(db: &DB, family: Family) -> u64 {
+    let property = |family: Family, name: &properties::PropName| {
+        let handle = db.cf_handle(family.name());
+        handle.and_then(|handle| db.property_int_value_cf(&handle, name).ok()?).unwrap_or(0)
+    };
+    let level0_files = |family| property(family, &properties::num_files_at_level(0));
+    if family != Family::Rows
+        && (property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > 0
+            || level0_files(family) >= LEVEL0_FILES_MAX)
+    {
+        return PAUSES_MAX;
+    }
+    let excess_files =
+        Family::ALL.into_iter().filter_map(|family| level0_files(family).checked_sub(LEVEL0_FILES_MAX));
+    excess_files.max().map_or(0, |excess| (SHARED_PAUSES_MIN << excess.min(32)).min(SHARED_PAUSES_MAX))
 }
 
-/// Blocks while `is_backlogged`, for up to about two seconds.
-pub(super) fn throttle(is_backlogged: impl Fn() -> bool) {
-    (0..PAUSES_MAX).take_while(|_| is_backlogged()).for_each(|_| std::thread::sleep(PAUSE));
+/// Blocks until it has made as many pauses as `pauses_due` returns.
+pub(super) fn throttle(pauses_due: impl Fn() -> u64) {
+    (0..).take_while(|count| *count < pauses_due()).for_each(|_| std::thread::sleep(PAUSE));
 }

@@ -59,3 +59,18 @@ fn all_column_families_share_one_block_cache_of_the_configured_size() {
         assert!(property(properties::BLOCK_CACHE_USAGE) > 10_000, "{}", column_family.name());
     }
 }
+
+#[test]
+fn background_writers_pause_before_any_family_stalls_the_engine() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let db = engine.database().unwrap();
+    let meta = family(&db, Family::Meta).unwrap();
+    db.set_options_cf(&meta, &[("disable_auto_compactions", "true")]).unwrap();
+    let pauses = Vec::from_iter((0..23).map(|_| {
+        put(&engine, "name").unwrap();
+        db.flush_cf(&meta).unwrap();
+        [Family::Rows, Family::Pages].map(|writer| backlog::pauses_due(&db, writer))
+    }));
+    assert_eq!(pauses[14..], [0, 10, 20, 40, 80, 160, 320, 320, 320].map(|count| [count; 2]));
+}

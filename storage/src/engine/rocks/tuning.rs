@@ -155,7 +155,6 @@ impl Tuning {
         let table_options = format!("block_size={POINT_LOOKUP_BLOCK_BYTES};whole_key_filtering=true");
         let mut options = with_table_options(self.base_options.clone(), &table_options);
         set_memtable_size(&mut options, (self.memtable_bytes / 2).max(ROW_MEMTABLE_BYTES_MIN));
-        options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
         options.add_compact_on_deletion_collector_factory(0, 0, DERIVED_DELETIONS_RATIO);
         options
     }
@@ -167,7 +166,6 @@ impl Tuning {
         // Its entries consist mostly of hashes.
         options.set_compression_type(DBCompressionType::None);
         options.set_bottommost_compression_type(DBCompressionType::None);
-        options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
         options.add_compact_on_deletion_collector_factory(0, 0, DERIVED_DELETIONS_RATIO);
         options
     }
@@ -209,6 +207,9 @@ fn base_family_options(store_options: &StoreOptions) -> Options {
     table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table_options.set_format_version(6);
     options.set_block_based_table_factory(&table_options);
+    // The size limit of the write-ahead log can end a memtable while the previous one is being flushed. With RocksDB's
+    // default of two memtables, that would stop all writes.
+    options.set_max_write_buffer_number(saturating_i32(PENDING_FLUSHES_MAX));
     options.set_level_zero_file_num_compaction_trigger(LEVEL0_FILE_LIMITS[0]);
     options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILE_LIMITS[1]);
     options.set_level_zero_stop_writes_trigger(LEVEL0_FILE_LIMITS[2]);
