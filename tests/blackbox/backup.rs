@@ -382,3 +382,13 @@ fn no_transaction_is_in_a_backup_in_part() {
         }
     }
 }
+
+#[test]
+fn the_write_pause_of_a_backup_that_hangs_ends_by_itself() {
+    let cluster = Cluster::start(1);
+    let (mut backup, mut client) = (cluster.client(0), cluster.client(0));
+    assert_eq!(backup.run("GYRE BACKUP PAUSE"), Reply::Integer(1));
+    assert_eq!(client.run("SET key value"), Reply::ok());
+    // Had the write not waited, the pause would have lasted until now.
+    assert_eq!(backup.run("GYRE BACKUP RESUME"), Reply::Integer(0));
+}

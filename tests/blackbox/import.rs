@@ -447,6 +447,35 @@ fn import_and_export_do_not_hold_a_large_collection_in_memory() {
 }
 
 #[test]
+fn a_killed_import_leaves_no_partial_key_and_can_be_repeated() {
+    const LEN: usize = 20_000;
+    let (cluster, dir) =
+        (Cluster::start_with(1, &["--proto-max-bulk-len", "1mb"]), tempfile::tempdir().unwrap());
+    let payload = dump(&Value::List((0..LEN).map(|number| value(number).into()).collect()));
+    let mut rdb_file = RdbWriter::new(Vec::new(), gyre_rdb::Dialect::Redis).unwrap();
+    for key in [b"a", b"b", b"c"] {
+        rdb_file.add_entry(0, key, Some(1 << 45), &payload).unwrap();
+    }
+    let (file, port) = (dir.path().join("dump.rdb"), cluster.nodes[0].address().port().to_string());
+    fs::write(&file, rdb_file.finish().unwrap()).unwrap();
+    let mut importer =
+        gyre().args(["import", "--port", &port]).arg(&file).stdout(Stdio::null()).spawn().unwrap();
+    let mut client = cluster.client(0);
+    eventually_equals("the import has written elements", &false, || client.run("KEYS *").array().is_empty());
+    importer.kill().unwrap();
+    importer.wait().unwrap();
+    let mut states = || {
+        let script = b"return {redis.call('LLEN', KEYS[1]), redis.call('PEXPIRETIME', KEYS[1])}";
+        [b"a", b"b", b"c"].map(|key| client.call(&[b"EVAL", script, b"1", key]).array())
+    };
+    let (absent, complete) =
+        ([0, -2].map(Reply::Integer), [LEN.try_into().unwrap(), 1 << 45].map(Reply::Integer));
+    assert!(states().iter().all(|state| *state == absent || *state == complete));
+    expect_success(&cluster.nodes[0].run_cli(&["import", file.to_str().unwrap()]));
+    assert!(states().iter().all(|state| *state == complete));
+}
+
+#[test]
 fn a_sorted_set_is_imported_without_rewriting_its_pages_unless_it_exceeds_the_argument_limit() {
     const LEN: u32 = 60_000;
     let member = |number: u32| (format!("{number:0170}").into_bytes(), f64::from(number / 100));

@@ -154,6 +154,26 @@ fn concurrent_clients_cannot_exceed_a_bound_or_win_the_same_compare_and_set() {
 }
 
 #[test]
+fn concurrent_updates_of_a_json_document_are_not_lost_under_strict_quorums() {
+    let mut cluster = Cluster::start(5);
+    run(&mut cluster.client(0), r#"CONSISTENCY ALL; JSON.SET json $ {"count":0,"log":[]}"#);
+    let update = |mut client: Client| {
+        run(&mut client, "CONSISTENCY QUORUM STRICT");
+        for _ in 0..40 {
+            run(&mut client, "JSON.NUMINCRBY json .count 1; JSON.ARRAPPEND json .log 1");
+        }
+    };
+    thread::scope(|scope| {
+        cluster.clients().into_iter().for_each(|client| _ = scope.spawn(move || update(client)))
+    });
+    cluster.nodes[4].kill();
+    let mut client = cluster.client(0);
+    run(&mut client, "CONSISTENCY QUORUM STRICT");
+    assert_eq!(run(&mut client, "JSON.GET json .count"), Reply::bulk("200"));
+    assert_eq!(run(&mut client, "JSON.ARRLEN json .log"), Reply::Integer(200));
+}
+
+#[test]
 fn sentinels_announce_a_new_master_after_shutdown() {
     let mut cluster = Cluster::start(3);
     let master_port = |client: &mut Client| {
