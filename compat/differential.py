@@ -37,6 +37,8 @@ OK = b"+OK\r\n"
 # At the end of a round that `random_round` generates, these commands read every key in each of `DATABASES`.
 READ_COMMANDS = [(b"TYPE",), (b"GET",), (b"OBJECT", b"ENCODING"), (b"PEXPIRETIME",), (b"HGETALL",), (b"SMEMBERS",)]
 DATABASES = [b"0", b"1", b"2"]
+# docs/commands.md promises exact key counts after this time without writes.
+KEY_COUNT_DELAY_SECONDS = 2
 
 
 def main():
@@ -47,6 +49,7 @@ def main():
     flags = ["--row-cache-size", options.row_cache_size] if options.row_cache_size else []
     with GyreCluster(options.binary, options.nodes, flags) as gyre, RedisReference(options.redis, 0) as redis, contextlib.ExitStack() as stack:
         pair = ServerPair(redis.standalone, gyre.addresses[0])
+        pair.is_replicated = options.nodes > 1
         if options.arbiter:
             pair.arbiter = RawResp(stack.enter_context(RedisReference(options.arbiter, 0)).standalone)
         # Redis gets the same subscribers, because they affect the replies to PUBSUB.
@@ -107,6 +110,7 @@ class ServerPair:
         self.redis, self.gyre = RawResp(redis_address), RawResp(gyre_address)
         self.invalidation_client_id = None
         self.arbiter = None
+        self.is_replicated = False
 
     def first_difference(self, commands, protocol):
         """Runs `commands` on empty databases. Returns the first difference as
@@ -119,7 +123,14 @@ class ServerPair:
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
         replies = zip(commands, send_commands(self.redis, commands), send_commands(self.gyre, commands), strict=True)
         arbiter_replies = self.arbiter and send_commands(self.arbiter, commands)
+        # The servers that have rejected a command that Gyre has executed, so that their data may differ from Gyre's.
+        diverged = set()
         for index, (command, redis_reply, gyre_reply) in enumerate(replies):
+            if len(diverged) == 2:
+                # The round has used both a command that only Redis has, and one that only Valkey has.
+                return None
+            if arbiter_replies and not is_error(gyre_reply) and is_error(redis_reply) != is_error(arbiter_replies[index]):
+                diverged.add(self.redis if is_error(redis_reply) else self.arbiter)
             # The first reply is the one to HELLO, which describes the server and therefore always differs.
             if index == 0 or redis_reply == gyre_reply or is_allowed(command, redis_reply, gyre_reply):
                 continue
@@ -127,9 +138,22 @@ class ServerPair:
                 continue
             if arbiter_replies and (arbiter_replies[index] == gyre_reply or is_allowed(command, arbiter_replies[index], gyre_reply)):
                 continue
+            if self.is_replicated and command[0].upper() == b"DBSIZE" and self.is_key_count_late(commands[: index + 1], redis_reply):
+                continue
             # Do not count the three commands that were prepended above.
             return index - 3, redis_reply, gyre_reply
         return None
+
+    def is_key_count_late(self, commands, redis_reply):
+        """Whether Gyre's reply to the last of `commands`, a DBSIZE, is right once all replicas have the earlier writes."""
+        send_commands(self.gyre, commands[:-1])
+        time.sleep(KEY_COUNT_DELAY_SECONDS)
+        return is_allowed(commands[-1], redis_reply, self.gyre.pipeline(commands[-1:])[0])
+
+
+def is_error(reply):
+    """Whether the raw `reply` is an error."""
+    return reply.startswith(b"-")
 
 
 def is_encoding_after_bit_write(commands, redis_reply, gyre_reply):

@@ -1,8 +1,4 @@
-"""The ways in which Gyre's replies may differ from Redis's in the differential test, each with its reason.
-
-The Redis server is normally version 7.0, whereas Gyre follows Redis 7.2. A comment that says "since Redis
-7.2" therefore describes a behavior that Gyre has and the Redis server lacks.
-"""
+"""The ways in which Gyre's replies may differ from Redis's in the differential test, each with its reason."""
 
 import re
 
