@@ -38,6 +38,7 @@ def main():
             tls_files = [os.path.join(directory, "tls", name) for name in ("ca.crt", "gyre.crt", "gyre.key")]
             check_redis_tools(port, *tls_files)
             check_gyre_cli(binary, port, tls_files[0])
+            check_export(binary, port, os.path.join(directory, "dump.rdb"), *tls_files)
             script = os.path.join(packages.COMPAT_DIR, "clients", "tls_redis_py.py")
             expect_output("redis-py works", [packages.python(), "-B", script, str(port), *tls_files], "all checks passed")
         finally:
@@ -73,6 +74,16 @@ def check_gyre_cli(binary, port, ca_file):
         # `gyre status` starts the line of a node with `UN` if that node is Up and its state is Normal.
         if command == "status" and output.count("UN ") != 3:
             sys.exit(f"three nodes should be up:\n{output}")
+
+
+def check_export(binary, port, path, ca_file, certificate_file, key_file):
+    """Tests `gyre export`, which reads the keys over a connection of its own kind."""
+    for description, flags in [
+        ("a CA", ["--cacert", ca_file]),
+        ("a client certificate", ["--cacert", ca_file, "--cert", certificate_file, "--key", key_file]),
+        ("--insecure", ["--insecure"]),
+    ]:
+        expect_output(f"gyre export works with {description}", [binary, "export", path, "--tls", *flags, "--port", str(port)], "Exported")
 
 
 def expect_output(description, command, expected):
