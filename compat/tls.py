@@ -39,6 +39,7 @@ def main():
             check_redis_tools(port, *tls_files)
             check_gyre_cli(binary, port, tls_files[0])
             check_export(binary, port, os.path.join(directory, "dump.rdb"), *tls_files)
+            check_import(binary, port, directory, *tls_files)
             script = os.path.join(packages.COMPAT_DIR, "clients", "tls_redis_py.py")
             expect_output("redis-py works", [packages.python(), "-B", script, str(port), *tls_files], "all checks passed")
         finally:
@@ -84,6 +85,23 @@ def check_export(binary, port, path, ca_file, certificate_file, key_file):
         ("--insecure", ["--insecure"]),
     ]:
         expect_output(f"gyre export works with {description}", [binary, "export", path, "--tls", *flags, "--port", str(port)], "Exported")
+
+
+def check_import(binary, port, directory, ca_file, certificate_file, key_file):
+    """Tests `gyre import` from a Redis server that has a private CA and requires client certificates."""
+    redis_port = str(free_base_port(1))
+    flags = ["--port", "0", "--tls-port", redis_port, "--bind", "127.0.0.1", "--dir", directory, "--dbfilename", "dump.rdb"]
+    flags += ["--tls-ca-cert-file", ca_file, "--tls-cert-file", certificate_file, "--tls-key-file", key_file]
+    redis = Process(["redis-server", *flags], os.path.join(directory, "redis.log"))
+    try:
+        wait_until("Redis is ready", lambda: "Ready to accept" in redis.log_tail(), READY_TIMEOUT_SECONDS)
+        command = [binary, "import", f"rediss://127.0.0.1:{redis_port}", "--tls", "--cacert", ca_file, "--port", str(port)]
+        identity = ["--source-cert", certificate_file, "--source-key", key_file]
+        expect_output("an import rejects an unknown CA", [*command, *identity], "UnknownIssuer")
+        expect_output("an import presents a certificate", [*command, *identity, "--source-cacert", ca_file], "Imported")
+        expect_output("an import can skip verification", [*command, *identity, "--source-insecure", "--verify"], "identical")
+    finally:
+        redis.stop()
 
 
 def expect_output(description, command, expected):

@@ -14,8 +14,8 @@ use comfy_table::{ContentArrangement, Table};
 use gyre_commands::error::ErrorCode;
 use indicatif::{ProgressBar, ProgressStyle};
 use redis::{
-    ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
-    TlsCertificates, Value,
+    ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
+    RedisConnectionInfo, TlsCertificates, Value,
 };
 use serde_json::{Map, Value as Json};
 use tokio_rustls::rustls::{self, InvalidMessage};
@@ -44,7 +44,7 @@ pub struct NodeClient {
 }
 
 /// The TLS options of a client. The files are in the PEM format, as for `redis-cli`.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientTlsOptions {
     /// The file of trusted CA certificates. By default, the operating system's CA certificates are used.
     pub cacert: Option<PathBuf>,
@@ -57,6 +57,14 @@ pub struct ClientTlsOptions {
 }
 
 impl ClientTlsOptions {
+    /// A client for the server of `info`, which uses these certificates if its address selects TLS.
+    pub fn client(&self, info: ConnectionInfo) -> redis::RedisResult<redis::Client> {
+        match info.addr() {
+            ConnectionAddr::TcpTls { .. } => redis::Client::build_with_tls(info, self.certificates()?),
+            _ => redis::Client::open(info),
+        }
+    }
+
     fn certificates(&self) -> io::Result<TlsCertificates> {
         let read = |path: &Option<PathBuf>| {
             let read = |path: &PathBuf| {
@@ -122,10 +130,7 @@ impl NodeClient {
         }
         let connect = || {
             let info = self.address().into_connection_info()?.set_redis_settings(settings);
-            let client = match &self.tls {
-                None => redis::Client::open(info)?,
-                Some(tls) => redis::Client::build_with_tls(info, tls.certificates()?)?,
-            };
+            let client = self.tls.clone().unwrap_or_default().client(info)?;
             let connection = client.get_connection_with_timeout(TIMEOUT)?;
             connection.set_read_timeout(Some(TIMEOUT))?;
             connection.set_write_timeout(Some(TIMEOUT))?;

@@ -434,7 +434,9 @@ fn import_and_export_do_not_hold_a_large_collection_in_memory() {
     fs::write(&file, rdb_file.finish().unwrap()).unwrap();
     let (file, target) = (file.to_str().unwrap(), Cluster::start_with(1, &["--memory", "512mb"]));
     assert_succeeds_within(payload.len(), &source, &["import", file]);
+    source.client(0).run(&format!("PEXPIREAT hash {}", 1_i64 << 46));
     assert_succeeds_within(payload.len(), &target, &["import", &url]);
+    let expiry_ms = target.client(0).run("PEXPIRETIME hash").integer();
     assert_succeeds_within(payload.len(), &target, &["export", file]);
     // A command turns the exported file into an append-only file.
     fs::File::options().append(true).open(file).unwrap().write_all(&encode_commands(&["DEL other"])).unwrap();
@@ -443,6 +445,11 @@ fn import_and_export_do_not_hold_a_large_collection_in_memory() {
     assert_succeeds_within(payload.len(), &target, &["import", "--verify", &url]);
     let mut client = source.client(0);
     assert_eq!(client.run(&format!("HGET hash {}", LEN - 1)), Reply::bulk(&value(LEN - 1)));
+    assert_eq!(
+        client.run("PEXPIRETIME hash"),
+        Reply::Integer(expiry_ms),
+        "an export keeps expiry times exact"
+    );
     assert_eq!(client.run("HPEXPIRETIME hash FIELDS 1 0").array(), [Reply::Integer(1 << 45)]);
 }
 

@@ -8,12 +8,14 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use super::{client_command, flag, node_client, option};
 use crate::operator::backup::{self, BackupError, Location, RestoreMode, Selection, TakeOptions};
 use crate::operator::import::{self, FollowOptions, ImportError};
+use crate::operator::status::ClientTlsOptions;
 
 pub(super) fn import_command() -> Command {
     let source = Arg::new("source").value_name("SOURCE").required(true).help(
         "A server URL, redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), or the path \
          of an RDB file, an append-only file or a Redis 7 appendonlydir directory",
     );
+    let file = |name, help| option(name, "FILE").value_parser(value_parser!(PathBuf)).help(help);
     client_command("import", "Import all keys from a Redis server or file")
         .arg(source)
         .arg(
@@ -37,6 +39,15 @@ pub(super) fn import_command() -> Command {
                 .help("Save the replication offsets, so that a restart needs no new snapshot"),
         )
         .arg(flag("verify").help("Only compare the server with the cluster, and list the differences"))
+        .args([
+            file(
+                "source-cacert",
+                "Trusted CA certificates (PEM) for a rediss:// source; defaults to the system's",
+            ),
+            file("source-cert", "Client certificate (PEM) for the source").requires("source-key"),
+            file("source-key", "Private key of that certificate (PEM)").requires("source-cert"),
+            flag("source-insecure").help("Do not verify the source's certificate"),
+        ])
 }
 
 pub(super) fn export_command() -> Command {
@@ -92,16 +103,24 @@ fn location_arguments() -> [Arg; 2] {
 
 pub(super) fn run_import(matches: &ArgMatches) -> Result<(), ImportError> {
     let (target, source) = (node_client(matches), text(matches, "source").unwrap_or_default());
+    let file = |name| path(matches, name).map(Path::to_path_buf);
+    let tls = &ClientTlsOptions {
+        cacert: file("source-cacert"),
+        cert: file("source-cert"),
+        key: file("source-key"),
+        is_insecure: matches.get_flag("source-insecure"),
+    };
     if matches.get_flag("follow") {
         import::follow(
             &target,
             source,
+            tls,
             FollowOptions { may_replace: matches.get_flag("replace"), state_file: path(matches, "state") },
         )
     } else if matches.get_flag("verify") {
-        import::verify(&target, source)
+        import::verify(&target, source, tls)
     } else {
-        import::import(&target, source, matches.get_flag("keep"))
+        import::import(&target, source, tls, matches.get_flag("keep"))
     }
 }
 

@@ -76,6 +76,9 @@ pub enum ImportError {
         "the source is still being written, so the cluster is not up to date. Run the command again with --state or --replace, and stop the writers before the cutover"
     )]
     SourceNotIdle,
+    /// TLS options were given for a source whose URL does not select TLS.
+    #[error("the TLS options of the source need a URL that begins with rediss://")]
+    SourceWithoutTls,
     /// The handlers for SIGINT and SIGTERM cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),

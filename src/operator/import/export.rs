@@ -51,9 +51,10 @@ fn write_rdb_file(
     }
     let (databases, key_count) = databases(&mut connection).map_err(|error| client.error(&error))?;
     let (bar, mut summary) = (progress_bar(key_count, PROGRESS_TEMPLATE), TransferSummary::default());
+    let expiry_source = ExpirySource::of(&mut connection);
     let mut connection = DumpConnection::to_node(client)?;
     for db in databases {
-        for_each_key(&mut connection, &name, (db, ExpirySource::Relative { skew_ms: 0 }), &bar, |key| {
+        for_each_key(&mut connection, &name, (db, expiry_source), &bar, |key| {
             summary.keys_written += 1;
             let write_result = file.add_large_entry(
                 db,

@@ -40,7 +40,7 @@ pub use follow::{FollowOptions, follow};
 use source::Shard;
 pub use staging::{SUPERVISOR_COMMAND, supervise};
 
-use super::status::{NodeClient, key_count_text};
+use super::status::{ClientTlsOptions, NodeClient, key_count_text};
 
 /// Each failure is printed when it occurs. The summary at the end repeats at most this many of the failures.
 const EXAMPLE_FAILURES_MAX: usize = 10;
@@ -136,9 +136,14 @@ impl TransferSummary {
 }
 
 /// Imports all keys from `source` into the cluster of the node `target`. The source is a server URL, an RDB
-/// file, an append-only file, or the directory of an append-only file. With `keep_existing`, keys that
-/// already exist in the cluster are not replaced.
-pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<(), ImportError> {
+/// file, an append-only file, or the directory of an append-only file. `tls` has the options for connecting to a server.
+/// With `keep_existing`, keys that already exist in the cluster are not replaced.
+pub fn import(
+    target: &NodeClient,
+    source: &str,
+    tls: &ClientTlsOptions,
+    keep_existing: bool,
+) -> Result<(), ImportError> {
     let started = Instant::now();
     let is_server = source.contains("://");
     if !is_server && !Path::new(source).try_exists().map_err(ImportError::io(source.as_ref()))? {
@@ -148,7 +153,7 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     // Connect first, so that a wrong address or password is reported before a long replay.
     target.connect()?;
     let summary = if is_server {
-        let shards = Shard::discover(source)?;
+        let shards = Shard::discover(source, tls)?;
         eprintln!("{START_NOTICE}");
         server::import(target, &shards, keep_existing).map_err(ImportError::into_partial_import_error)?
     } else {
@@ -162,8 +167,8 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
 }
 
 /// Compares all keys of the server at `url` with those of `target`, and prints the differences. Changes nothing.
-pub fn verify(target: &NodeClient, url: &str) -> Result<(), ImportError> {
-    let key_count = verify::verify(target, &Shard::discover(url)?)?;
+pub fn verify(target: &NodeClient, url: &str, tls: &ClientTlsOptions) -> Result<(), ImportError> {
+    let key_count = verify::verify(target, &Shard::discover(url, tls)?)?;
     println!("Both sides are identical: {}", key_count_text(key_count));
     Ok(())
 }

@@ -111,8 +111,8 @@ impl ExpirySource {
     }
 
     /// The number of milliseconds to add to the result of [`ExpirySource::command`] to obtain an absolute
-    /// expiry time. For `PTTL` that number is the current Unix time, so call this method as soon as the
-    /// result has arrived.
+    /// expiry time. For `PTTL` that number is the current Unix time, so call this method just before
+    /// sending the command. Its reply may arrive much later, behind that to a `DUMP`.
     pub(super) fn base_time_ms(self) -> u64 {
         match self {
             ExpirySource::Absolute => 0,
@@ -303,29 +303,32 @@ pub(super) fn for_each_key(
     }
 }
 
-/// Reads the keys `names` in one pipeline, and omits those that do not exist.
+/// Reads the keys `names` in two pipelines, and omits those that do not exist.
 fn read_keys(
     connection: &mut DumpConnection,
     names: Vec<Vec<u8>>,
     expiry_source: ExpirySource,
 ) -> RedisResult<Vec<DumpedKey>> {
-    let (mut pipeline, mut keys, expiry_command) = (redis::pipe(), Vec::new(), expiry_source.command());
+    let (mut dump_pipeline, mut expiry_pipeline) = (redis::pipe(), redis::pipe());
+    let (mut keys, expiry_command, started_at) = (Vec::new(), expiry_source.command(), Instant::now());
     for name in &names {
-        pipeline.cmd(expiry_command).arg(name).cmd("DUMP").arg(name).cmd(expiry_command).arg(name);
+        dump_pipeline.cmd(expiry_command).arg(name).cmd("DUMP").arg(name);
+        expiry_pipeline.cmd(expiry_command).arg(name);
     }
-    let sent_at = Instant::now();
-    let mut replies = connection.request(&pipeline)?;
-    let (elapsed, base_time_ms) = (sent_at.elapsed(), expiry_source.base_time_ms());
+    let mut dumps = connection.request(&dump_pipeline)?;
+    // The TTLs that are used get a round trip of their own, because a large `DUMP` would blur the time of reading.
+    let base_time_ms = expiry_source.base_time_ms();
+    let (mut ttls, elapsed) = (connection.request(&expiry_pipeline)?, started_at.elapsed());
     for name in names {
-        let (ttl_before, payload, ttl) = (replies.take().parse()?, replies.take(), replies.take().parse()?);
+        let (ttl_before, payload, ttl) = (dumps.take().parse()?, dumps.take(), ttls.take().parse()?);
         if is_same_expiry(ttl_before, ttl, elapsed) {
             keys.extend(DumpedKey::new(name, payload, ttl, base_time_ms));
             continue;
         }
-        let mut transaction = redis::pipe();
-        transaction.cmd("MULTI").cmd("DUMP").arg(&name).cmd(expiry_command).arg(&name).cmd("EXEC");
-        let [payload, ttl] = connection.request(&transaction)?.take_after(3).into_array()?;
-        keys.extend(DumpedKey::new(name, payload, ttl.parse()?, expiry_source.base_time_ms()));
+        let (mut transaction, base_time_ms) = (redis::pipe(), expiry_source.base_time_ms());
+        transaction.cmd("MULTI").cmd(expiry_command).arg(&name).cmd("DUMP").arg(&name).cmd("EXEC");
+        let [ttl, payload] = connection.request(&transaction)?.take_after(3).into_array()?;
+        keys.extend(DumpedKey::new(name, payload, ttl.parse()?, base_time_ms));
     }
     Ok(keys)
 }
@@ -349,7 +352,7 @@ mod tests {
     /// again in a transaction, the server returns a new value without an expiry. Returns the payload and the
     /// expiry time that are imported.
     fn read_key([before, after]: [i64; 2]) -> (Vec<u8>, Option<u64>) {
-        let (scan, transaction) = ("+OK *2 $1 0 *1 $3 key", "+OK +QUEUED +QUEUED *2 $3 new :-1");
+        let (scan, transaction) = ("+OK *2 $1 0 *1 $3 key", "+OK +QUEUED +QUEUED *2 :-1 $3 new");
         let mut server = mock_connection(&format!("{scan} :{before} $3 old :{after} {transaction} "));
         let (source, mut keys) = ((0, ExpirySource::Relative { skew_ms: 0 }), Vec::new());
         let collect = |key: DumpedKey| {

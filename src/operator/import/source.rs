@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use gyre_commands::error::ErrorCode;
 use gyre_storage::{SLOTS, SlotRange, SlotSet};
 use redis::{
-    Client, Connection, ConnectionAddr, ConnectionInfo, FromRedisValue, IntoConnectionInfo, RedisError, Value,
+    Connection, ConnectionAddr, ConnectionInfo, FromRedisValue, IntoConnectionInfo, RedisError, Value,
 };
 
 use super::ImportError;
@@ -17,6 +17,8 @@ use crate::operator::status::{ClientTlsOptions, error_code};
 #[derive(Clone)]
 pub(super) struct Shard {
     pub(super) info: ConnectionInfo,
+    /// Applies only if the URL selects TLS.
+    pub(super) tls: ClientTlsOptions,
     pub(super) slots: SlotSet,
     /// The only database to import, if the URL names one.
     pub(super) only_db: Option<u64>,
@@ -24,9 +26,17 @@ pub(super) struct Shard {
 
 impl Shard {
     /// The shards of the server at `url`. There is at least one.
-    pub(super) fn discover(url: &str) -> Result<Vec<Shard>, ImportError> {
-        let info = url.into_connection_info().map_err(|_| ImportError::BadUrl)?;
-        let server = Shard { info, slots: SlotSet::all(), only_db: database_in_url(url) };
+    pub(super) fn discover(url: &str, tls: &ClientTlsOptions) -> Result<Vec<Shard>, ImportError> {
+        let (mut info, mut tls) = (url.into_connection_info().map_err(|_| ImportError::BadUrl)?, tls.clone());
+        let mut address = info.addr().clone();
+        if let ConnectionAddr::TcpTls { insecure, .. } = &mut address {
+            *insecure |= tls.is_insecure;
+            tls.is_insecure = *insecure;
+            info = info.set_addr(address);
+        } else if tls != ClientTlsOptions::default() {
+            return Err(ImportError::SourceWithoutTls);
+        }
+        let server = Shard { info, tls, slots: SlotSet::all(), only_db: database_in_url(url) };
         server.all(&mut server.connect()?).map_err(server.error())
     }
 
@@ -46,6 +56,7 @@ impl Shard {
                 with_host_and_port(self.info.addr().clone(), host, u16::from_redis_value_ref(port)?);
             let shard = shards.entry(address.to_string()).or_insert_with(|| Shard {
                 info: self.info.clone().set_addr(address),
+                tls: self.tls.clone(),
                 slots: SlotSet::default(),
                 only_db: self.only_db,
             });
@@ -67,24 +78,19 @@ impl Shard {
     }
 
     pub(super) fn connect(&self) -> Result<Connection, ImportError> {
-        connect(self.info.clone()).map_err(self.error())
+        self.tls.client(self.info.clone()).and_then(|client| connect(&client)).map_err(self.error())
     }
 
     /// A connection for reading keys.
     pub(super) fn connect_for_dumps(&self) -> Result<DumpConnection, ImportError> {
         let settings = self.info.redis_settings();
-        DumpConnection::open(self.info.addr(), &self.tls_options(), settings.username(), settings.password())
+        DumpConnection::open(self.info.addr(), &self.tls, settings.username(), settings.password())
             .map_err(self.error())
-    }
-
-    pub(super) fn tls_options(&self) -> ClientTlsOptions {
-        let is_insecure = matches!(self.info.addr(), ConnectionAddr::TcpTls { insecure: true, .. });
-        ClientTlsOptions { is_insecure, ..ClientTlsOptions::default() }
     }
 
     /// A connection on which every step fails after `timeout`.
     pub(super) fn connect_within(&self, timeout: std::time::Duration) -> Result<Connection, RedisError> {
-        let connection = Client::open(self.info.clone())?.get_connection_with_timeout(timeout)?;
+        let connection = self.tls.client(self.info.clone())?.get_connection_with_timeout(timeout)?;
         connection.set_read_timeout(Some(timeout)).map(|()| connection)
     }
 
@@ -106,8 +112,8 @@ fn with_host_and_port(
     address
 }
 
-fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
-    let mut connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
+fn connect(client: &redis::Client) -> Result<Connection, RedisError> {
+    let mut connection = client.get_connection_with_timeout(CONNECT_TIMEOUT)?;
     // Without these timeouts, a source that vanishes without closing the connection would stall the import
     // forever.
     connection.set_read_timeout(Some(IO_TIMEOUT))?;

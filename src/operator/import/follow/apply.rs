@@ -371,18 +371,19 @@ fn fetch(
             .cmd("SELECT")
             .arg(db)
             .cmd("MULTI")
-            .cmd("DUMP")
-            .arg(name)
             .cmd(expiry_source.command())
+            .arg(name)
+            .cmd("DUMP")
             .arg(name)
             .cmd("ROLE")
             .cmd("EXEC");
     }
+    let base_time_ms = expiry_source.base_time_ms();
     let mut replies = source.request(&pipeline)?;
     keys.iter()
         .map(|(_, name)| {
-            let [payload, expiry, role] = replies.take_after(5).into_array()?;
-            let key = DumpedKey::new(name.clone(), payload, expiry.parse()?, expiry_source.base_time_ms());
+            let [expiry, payload, role] = replies.take_after(5).into_array()?;
+            let key = DumpedKey::new(name.clone(), payload, expiry.parse()?, base_time_ms);
             Ok((role_offset(&role.parse::<Vec<Value>>()?)?, key))
         })
         .collect()

@@ -75,7 +75,7 @@ impl Link {
     }
 
     fn replicate(&mut self) -> io::Result<Infallible> {
-        let (stream, socket) = socket::connect(self.shard.info.addr(), &self.shard.tls_options())?;
+        let (stream, socket) = socket::connect(self.shard.info.addr(), &self.shard.tls)?;
         let connection = &mut BufReader::with_capacity(BUFFER_BYTES, stream);
         self.synchronize(connection)?;
         self.progress.lock().is_linked = true;

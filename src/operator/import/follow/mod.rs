@@ -27,7 +27,7 @@ use self::progress::{Progress, SavedState};
 use super::server::database_sizes;
 use super::source::Shard;
 use super::{ImportError, users, verify};
-use crate::operator::status::{NodeClient, field, key_count_text};
+use crate::operator::status::{ClientTlsOptions, NodeClient, field, key_count_text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The lag is unknown if the source takes longer to report its offset.
@@ -45,8 +45,13 @@ pub struct FollowOptions<'a> {
 }
 
 /// Replicates the server at `url` to `target` until SIGINT or SIGTERM, and then checks that both are identical.
-pub fn follow(target: &NodeClient, url: &str, options: FollowOptions<'_>) -> Result<(), ImportError> {
-    let shards = Shard::discover(url)?;
+pub fn follow(
+    target: &NodeClient,
+    url: &str,
+    tls: &ClientTlsOptions,
+    options: FollowOptions<'_>,
+) -> Result<(), ImportError> {
+    let shards = Shard::discover(url, tls)?;
     let state = initial_state(target, &shards, options)?;
     let is_cutover_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
