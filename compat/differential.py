@@ -140,9 +140,17 @@ class ServerPair:
                 continue
             if self.is_replicated and command[0].upper() == b"DBSIZE" and self.is_key_count_late(commands[: index + 1], redis_reply):
                 continue
+            if command[0].upper() == b"COMMAND" and command[1].upper().startswith(b"GETKEYS") and self.is_malformed(command[2:]):
+                continue
             # Do not count the three commands that were prepended above.
             return index - 3, redis_reply, gyre_reply
         return None
+
+    def is_malformed(self, command):
+        """Whether Redis rejects the arguments of `command`. It still guesses the keys of such a command, for example by
+        reading `1.5` as a count of 1.
+        """
+        return self.redis.pipeline([[b"FLUSHALL"], [b"MULTI"], command, [b"EXEC"]])[-1].startswith(b"*1\r\n-ERR")
 
     def is_key_count_late(self, commands, redis_reply):
         """Whether Gyre's reply to the last of `commands`, a DBSIZE, is right once all replicas have the earlier writes."""

@@ -30,7 +30,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("List the members that all of the sets have in common"),
     Group::Set.command("sinterstore", -3, Handler::join(Smallest, destination_and_sources, sinterstore))
-        .flags("write denyoom").key_specs(&[key("RW update"), keys(2, -1, 1, "RO access")])
+        .flags("write denyoom").key_specs(&[key("OW update"), keys(2, -1, 1, "RO access")])
         .events('s', |log| log.replaced("sinterstore"))
         .lookups(Lookups::SETS)
         .arguments("destination:key key...").since("1.0.0")

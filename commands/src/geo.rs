@@ -541,11 +541,7 @@ fn distance_reply(distance: f64) -> Reply {
 }
 
 fn coordinates_reply(point: Point) -> Reply {
-    let text = |degrees: f64| {
-        let text = format!("{degrees:.17}");
-        Reply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
-    };
-    Reply::Array(vec![text(point.longitude), text(point.latitude)])
+    Reply::Array(vec![Reply::Double(point.longitude), Reply::Double(point.latitude)])
 }
 
 #[cfg(test)]

@@ -19,6 +19,9 @@ def triggers_redis_bug(command):
     if name == b"LSET" and len(args) == 3 and re.fullmatch(rb"-?\d+", args[1]):
         # Redis truncates the index to 32 bits, and so overwrites an element instead of reporting an error.
         return abs(int(args[1])) >= 1 << 31
+    if name.startswith(b"X") and b"1\x00" in args:
+        # Redis reads a stream ID only up to its first NUL byte.
+        return True
     if name == b"SET" and b"GET" in args[2:]:
         # Redis sends two replies if the digest is malformed: the old value, and an error.
         options = zip(args[2:], args[3:])
@@ -42,6 +45,9 @@ def is_allowed(command, redis_reply, gyre_reply):
         return True
     if reply_types == {b"-"} and redis_reply[:-2].strip(b"\n").replace(b"\n", b" ") == gyre_reply[:-2]:
         # Some of Redis's errors quote an argument with its line feeds, which RESP forbids. Gyre replaces them.
+        return True
+    if reply_types == {b"-"} and b"timeout is out of range" in redis_reply:
+        # Gyre accepts a timeout that ends after the year 292 million, so it reports the command's next error.
         return True
     if name in EXPIRY_TOLERANCES and reply_types == {b":"}:
         # The servers received the command that set the expiry at slightly different times.
@@ -80,7 +86,7 @@ def is_allowed(command, redis_reply, gyre_reply):
         # If two of the keys hold something other than a HyperLogLog, the error may be about either key.
         return redis_reply.startswith(b"-WRONGTYPE") and gyre_reply.startswith(b"-WRONGTYPE")
     if name.startswith((b"Z", b"GEO")) and redis_reply[:1] == gyre_reply[:1]:
-        # Since Redis 7.2, scores are printed in the shortest form that round-trips.
+        # Gyre stores the score -0 as 0, and Valkey prints coordinates with 17 decimals.
         return normalized_lines(redis_reply) == normalized_lines(gyre_reply)
     if name == b"XINFO":
         # Times differ, and the radix tree is an implementation detail of Redis.

@@ -12,7 +12,7 @@ fn replies_match_redis() {
             geodist key Palermo Catania MI           = 103.3182
             geodist key Palermo x                    = nil
             geohash key Palermo Catania x            = [sqc8b49rny0 sqdtr74hyu0 nil]
-            geopos key Palermo x                     = [[13.36138933897018433 38.11555639549629859] nil array]
+            geopos key Palermo x                     = [[13.361389338970184 38.1155563954963] nil array]
             georadius key 15 37 200 km WITHDIST DESC = [[Palermo 190.4424] [Catania 56.4413]]
             georadiusbymember key Palermo 200 km ASC = [Palermo Catania]
             geosearch key FROMLONLAT 15 37 BYBOX 400 400 km COUNT 1 WITHHASH = [[Catania 3479447370796909]]

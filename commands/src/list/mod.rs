@@ -231,7 +231,7 @@ fn linsert(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
 /// the number of elements removed.
 fn lrem(key: &mut KeyView, args: &[&[u8]]) -> CommandResult {
     let &[count, element] = args else { return Err(CommandError::SYNTAX) };
-    let count = parse_i64(count)?;
+    let count = parse_negatable_i64(count)?;
     key.check_kind(KIND)?;
     let (end, limit) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
     let limit = if limit == 0 { usize::MAX } else { limit };

@@ -15,7 +15,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::String.command("delex", -2, Handler::Key(delex))
         .flags("write fast").key_specs(&[key("RW delete variable_flags")]).events('g', |log| log.replaced("del"))
         .with(Traits::KEY_MISS_ON_WRITE)
-        .variable_key_flags(|args| KeyFlags::DELETE | if args.len() > 2 { KeyFlags::RW } else { KeyFlags::RM })
+        .variable_key_flags(delex_key_flags)
         .arguments("key [condition:<IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest>]").since("8.4.0")
         .summary("Delete a key, optionally depending on its value or its digest"),
     Group::String.command("delifeq", 3, Handler::Key(delifeq))
@@ -82,6 +82,11 @@ pub(super) fn set<'a>(
         },
         reply,
     ))
+}
+
+fn delex_key_flags(args: Args<'_>) -> KeyFlags {
+    let has_condition = args.from(2).iter().any(|arg| Comparison::from_option(arg).is_some());
+    KeyFlags::DELETE | if has_condition { KeyFlags::RW } else { KeyFlags::RM }
 }
 
 fn delex<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {

@@ -4,6 +4,7 @@ use gyre_protocol::{Args, Reply};
 
 use super::{CommandSpec, all, in_category, lookup, resolve, top_level};
 use crate::glob;
+use crate::spec::Flags;
 use crate::spec::key_spec::{KeyLocation, KeySpec};
 
 /// The maximum number of command names in one `COMMAND INFO` or `COMMAND DOCS` request. A limit is needed
@@ -155,6 +156,13 @@ pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
     if resolve(args).is_err() {
         return Reply::error("ERR Invalid number of arguments specified for command");
     }
+    let is_missing = |spec: &KeySpec| {
+        matches!(spec.location, KeyLocation::Counted { .. } | KeyLocation::FirstHalfAfterKeyword { .. })
+            && spec.indexes(args).next().is_none()
+    };
+    if command.keys.iter().any(is_missing) && !command.flags.contains(Flags::NO_MANDATORY_KEYS) {
+        return Reply::error("ERR Invalid arguments specified for command");
+    }
     let keys = command.keys_with_access(args).map(|(index, flags)| {
         let key = Reply::bulk(args.arg(index));
         if with_flags {
@@ -271,6 +279,10 @@ mod tests {
     fn getkeys_rejects_invalid_requests_with_the_same_errors_as_redis() {
         let error = |tokens: &[&str]| call(&[&["COMMAND", "GETKEYS"], tokens].concat());
         assert_eq!(error(&["nosuch", "a"]), Reply::error("ERR Invalid command specified"));
+        for request in [&["zunionstore", "d", "2", "a"][..], &["xread", "a", "b", "0"]] {
+            assert_eq!(error(request), Reply::error("ERR Invalid arguments specified for command"));
+        }
+        assert_eq!(error(&["eval", "return", "0"]), Reply::Array(Vec::new()));
         assert_eq!(error(&["ping"]), Reply::error("ERR The command has no key arguments"));
         assert_eq!(error(&["get"]), Reply::error("ERR Invalid number of arguments specified for command"));
     }
