@@ -34,9 +34,9 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a test waits for tombstones to be purged. This is long enough even on a busy machine.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The output of `gyre status` for node `index`.
+/// The output of `gyre status` for node `index`. Its exit status is ignored, because it fails without a quorum.
 fn status(cluster: &Cluster, index: usize) -> Value {
-    cluster.nodes[index].run_cli_json(&["status"])
+    serde_json::from_slice(&cluster.nodes[index].run_cli(&["status", "--json"]).stdout).unwrap()
 }
 
 fn purged_key_count(cluster: &Cluster, index: usize) -> u64 {
