@@ -164,7 +164,7 @@ fn concurrent_updates_of_a_json_document_are_not_lost_under_strict_quorums() {
         }
     };
     thread::scope(|scope| {
-        cluster.clients().into_iter().for_each(|client| _ = scope.spawn(move || update(client)))
+        cluster.clients().into_iter().for_each(|client| _ = scope.spawn(move || update(client)));
     });
     cluster.nodes[4].kill();
     let mut client = cluster.client(0);
