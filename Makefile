@@ -37,6 +37,8 @@ RELEASED ?= 1.0.0
 DIFFERENTIAL_VARIANTS = "--tracking" "--notifications KEAn" "--tracking --notifications KEAn" "--notifications Ex" \
 	"--row-cache-size 4kb" "--row-cache-size 4kb --nodes 3"
 REDIS = redis-server=8.8.0
+# A shell condition. Debian does not package Node.js 26, so `make deps` cannot install it.
+HAS_NODE = [ "$$(node --print 'parseInt(process.versions.node)' 2>/dev/null || echo 0)" -ge 26 ]
 # The differential test against Redis and Valkey. The arguments are the seed, and the rounds of the main run and of each variant.
 DIFFERENTIAL = for redis in $$(scripts/newer-references.sh $(REDIS)); do \
 	valkey=$$(scripts/newer-references.sh valkey-server=9.1.0); \
@@ -69,6 +71,8 @@ test: deps ## run the suite that guards a change, as CI does: at least one test 
 	scripts/rocksdb.sh
 	echo check compat | xargs --max-args 1 --max-procs 2 $(MAKE)
 	$(MAKE) blackbox
+	@$(HAS_NODE) || echo "Node.js 26 is not installed, so the tests with JavaScript clients were skipped."
+	@command -v micromamba >/dev/null || echo "micromamba is not installed, so the tests with Redis 8.8, Valkey, S3, Helm and cargo-deny were skipped."
 
 quick: deps lint-pure ## check formatting, run the lints and tests that do not need RocksDB, and simulate 100 clusters (about 90 seconds)
 	cargo test -q $(PURE)
@@ -147,7 +151,6 @@ compat: build ## compare Gyre's replies with those of redis-server, and test exi
 	for redis in $$(scripts/newer-references.sh $(REDIS)); do \
 		python3 compat/key_events.py --binary $(GYRE) --redis $$redis; \
 		python3 compat/key_events.py --binary $(GYRE) --redis $$redis --nodes 5 --rounds 60; done
-	python3 compat/sentinel.py --binary $(GYRE)
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')
 	python3 compat/migration.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh)
 	for weed in $$(scripts/newer-references.sh seaweedfs=4.18:weed); do \
@@ -155,8 +158,11 @@ compat: build ## compare Gyre's replies with those of redis-server, and test exi
 	for helm in $$(scripts/newer-references.sh kubernetes-helm=4.2.0:helm); do \
 		python3 compat/helm.py --binary $(GYRE) --helm $$helm; done
 	python3 compat/suite.py --binary $(GYRE) --quick
-	python3 compat/run.py --binary $(GYRE) --entries 1 --quick --client redis-cli --client redis-py --client ioredis
-	python3 compat/client_cache.py --binary $(GYRE)
+	python3 compat/run.py --binary $(GYRE) --entries 1 --quick --client redis-cli --client redis-py
+	if $(HAS_NODE); then \
+		python3 compat/run.py --binary $(GYRE) --entries 1 --quick --client ioredis; \
+		python3 compat/sentinel.py --binary $(GYRE); \
+		python3 compat/client_cache.py --binary $(GYRE); fi
 	python3 compat/tls.py --binary $(GYRE)
 	python3 compat/rotation.py --binary $(GYRE)
 	python3 compat/web.py --binary $(GYRE)
