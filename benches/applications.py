@@ -110,7 +110,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("--binary", type=executable, default=systems.DEFAULT_BINARY, help="gyre binary (default: %(default)s)")
     for server in servers:
-        parser.add_argument(f"--{server.name}", type=executable, help=f"{server.program} binary (default: {server.conda_package or 'from PATH'})")
+        parser.add_argument(f"--{server.name}", type=executable, help=f"{server.program} binary (default: {server.conda_package})")
     parser.add_argument("--systems", type=list_of_choices(SYSTEMS), help=f"some of {','.join(SYSTEMS)} (default: all that are available)")
     parser.add_argument("--only", type=list_of_choices(WORKLOADS), default=list(WORKLOADS), help=f"some of {', '.join(WORKLOADS)}")
     parser.add_argument("--pipelines", type=positive_int_list, default="1,16", help="units in flight per connection (default: %(default)s)")

@@ -46,8 +46,8 @@ class Redis:
     # The system's name on the command line, and its label in reports.
     name, title = "redis", "Redis"
     program = "redis-server"
-    # The conda-forge package that provides the server, or None if the server is installed from Debian.
-    conda_package = None
+    # The conda-forge package that provides the server. If it is None or cannot be installed, `program` is run instead.
+    conda_package = "redis-server=8.8.0"
     server_flags = ("--save", "", "--appendonly", "yes", "--appendfsync", "everysec")
 
     def __init__(self, _binary, extra_flags=()):
