@@ -140,7 +140,11 @@ pub enum HandshakeError {
         theirs: String,
     },
     /// The peer belongs to a different cluster with the same name.
-    #[error("the peer belongs to cluster {theirs:032x}, this node to {ours:032x}")]
+    #[error(
+        "the peer belongs to cluster {theirs:032x}, this node to {ours:032x}. A node that starts with an empty data \
+         directory and without seeds forms a new cluster: stop that node, move its data directory away, and start \
+         it with seeds"
+    )]
     OtherClusterId {
         /// This node's cluster ID.
         ours: u128,
@@ -179,7 +183,9 @@ pub enum HandshakeError {
     #[error("that is a port for clients; use the peer port, which is 10000 higher unless `peer-port` is set")]
     ClientPort,
     /// The input is not a handshake message, or is out of sequence.
-    #[error("the other end does not speak Gyre's peer protocol")]
+    #[error(
+        "the other end does not speak Gyre's peer protocol, or only one of the two nodes has tls-cluster enabled"
+    )]
     Malformed,
 }
 

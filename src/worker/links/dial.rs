@@ -86,7 +86,12 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                     // Log each new error once, not on every attempt.
                     let text = error.to_string();
                     if text != last_error {
-                        tracing::info!(address, error = %text, "cannot connect to a peer yet, retrying");
+                        // An unreachable peer is normal during a restart, but a rejection needs an operator.
+                        if matches!(error, ConnectError::Handshake(_)) {
+                            tracing::warn!(address, error = %text, "cannot connect to a peer yet, retrying");
+                        } else {
+                            tracing::info!(address, error = %text, "cannot connect to a peer yet, retrying");
+                        }
                         report_seed_event(SeedEvent::Failed(text.clone()));
                         last_error = text;
                     }

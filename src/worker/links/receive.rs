@@ -36,9 +36,8 @@ const READ_BYTES_MIN: usize = 64 << 10;
 const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// Rate-limits the warning about rejected connections from other Unix users, so that such a user cannot
-    /// flood the log.
-    static OTHER_USER_LOG_LIMITER: RefCell<LogLimiter> = RefCell::default();
+    /// Rate-limits the warning about rejected peers, which keep reconnecting and would otherwise flood the log.
+    static REJECTION_LOG_LIMITER: RefCell<LogLimiter> = RefCell::default();
 }
 
 /// Which side has opened a link, and whether the peer may use it for requests.
@@ -85,9 +84,10 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
             ) => {
                 tracing::error!(%error, from = stream.peer_addr().ok().map(|at| at.to_string()), "rejected a peer");
             }
-            Err(error @ ConnectError::OtherUnixUser)
-                if OTHER_USER_LOG_LIMITER.with_borrow_mut(LogLimiter::allow) =>
-            {
+            Err(
+                error @ (ConnectError::OtherUnixUser
+                | ConnectError::Handshake(HandshakeError::OtherClusterId { .. })),
+            ) if REJECTION_LOG_LIMITER.with_borrow_mut(LogLimiter::allow) => {
                 tracing::warn!(%error, "rejected a peer");
             }
             Err(error) => tracing::debug!(%error, "the handshake of an inbound peer connection failed"),
