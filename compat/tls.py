@@ -75,6 +75,7 @@ def check_gyre_cli(binary, port, ca_file):
         # `gyre status` starts the line of a node with `UN` if that node is Up and its state is Normal.
         if command == "status" and output.count("UN ") != 3:
             sys.exit(f"three nodes should be up:\n{output}")
+    expect_output("gyre status names the option for an unknown CA", [binary, "status", "--tls", "--port", str(port)], "--cacert")
 
 
 def check_export(binary, port, path, ca_file, certificate_file, key_file):

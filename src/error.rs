@@ -21,6 +21,9 @@ pub enum NodeError {
     /// The data directory cannot be created, read or modified.
     #[error("cannot use the data directory {dir}: {source} (check the `dir` setting)", dir = dir.display())]
     Directory { dir: PathBuf, source: io::Error },
+    /// The data directory is itself a RocksDB database, probably the store inside the intended data directory.
+    #[error("{dir} contains a RocksDB database; if it is the store of a Gyre node, set `dir` to its parent directory", dir = dir.display())]
+    DirectoryIsStore { dir: PathBuf },
     /// The Unix socket cannot be bound.
     #[error("cannot listen on {path}: {source} (check the `unixsocket` setting)", path = path.display())]
     UnixSocket { path: PathBuf, source: io::Error },

@@ -221,6 +221,9 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, NodeError>
         hint_bytes_max: config.max_hint_bytes as u64,
         ..StoreOptions::new(config.dir.join(rejoin::STORE_DIR)).with_row_cache(config.row_cache_size)
     };
+    if ["CURRENT", "IDENTITY"].iter().all(|name| config.dir.join(name).is_file()) {
+        return Err(NodeError::DirectoryIsStore { dir: config.dir.clone() });
+    }
     // Create the data directory so that only its owner can access it. If the directory already exists, its
     // permissions are not changed.
     std::fs::DirBuilder::new()

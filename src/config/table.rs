@@ -72,7 +72,7 @@ pub static SETTINGS: &[Setting] = &[
          and to loopback otherwise",
         peer_bind, show_optional, |text| parse_optional(text, Addresses::parse)),
     plain!("seeds" "HOST:PORT,…" "a list of host:port, separated by commas" Startup,
-        "Addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster",
+        "Addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster; the default port is 16379",
         seeds, show_seeds, seeds),
     plain!("replication-factor" "N" "a number from 1 to 7" Startup,
         "Number of replicas of each key when a new cluster is bootstrapped; change it later with gyre topology set",

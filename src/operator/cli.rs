@@ -419,8 +419,8 @@ fn output_options(matches: &ArgMatches) -> status::topology::OutputOptions {
 /// A subcommand that starts or shows a ring transition.
 fn transition_command(name: &'static str, about: &'static str) -> Command {
     query_command(name, about).arg(flag("wait").help(
-        "Wait until rebalancing has completed. When run in a terminal, commands that change the ring wait \
-         even without this flag",
+        "Wait until rebalancing has completed, and fail if it cannot start. When run in a terminal, commands that \
+         change the ring wait even without this flag",
     ))
 }
 
@@ -429,12 +429,26 @@ fn query_command(name: &'static str, about: &'static str) -> Command {
     client_command(name, about).arg(flag("json").help("Print JSON"))
 }
 
+/// Rejects `HOST:PORT`, which would otherwise fail as an unknown host name. An IPv6 address has several colons.
+fn host_without_port(text: &str) -> Result<String, &'static str> {
+    if text.matches(':').count() == 1 {
+        Err("give the port separately, with --port")
+    } else {
+        Ok(text.into())
+    }
+}
+
 /// A subcommand that connects to a node.
 fn client_command(name: &'static str, about: &'static str) -> Command {
     Command::new(name)
         .about(about)
         .disable_help_flag(false)
-        .arg(option("host", "HOST").default_value("127.0.0.1").help("Host of the node to connect to"))
+        .arg(
+            option("host", "HOST")
+                .default_value("127.0.0.1")
+                .value_parser(host_without_port)
+                .help("Host of the node to connect to"),
+        )
         .arg(
             option("port", "PORT")
                 .short('p')

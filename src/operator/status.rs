@@ -18,7 +18,7 @@ use redis::{
     RedisConnectionInfo, TlsCertificates, Value,
 };
 use serde_json::{Map, Value as Json};
-use tokio_rustls::rustls::{self, InvalidMessage};
+use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
 
 pub mod compact;
 pub mod hot;
@@ -95,6 +95,9 @@ pub enum CliError {
     /// Anti-entropy is incomplete because some replicas are down.
     #[error("the repair is incomplete, because these replicas are down: {down}")]
     RepairIncomplete { down: String },
+    /// A ring transition has been requested, but needs an operator before it can start.
+    #[error("the ring transition cannot start: {reason}")]
+    TransitionBlocked { reason: String },
     /// A node did not complete `GYRE COMPACT`.
     #[error("{host}:{port}: the compaction has failed: {reason}")]
     CompactionFailed { host: String, port: u16, reason: String },
@@ -201,10 +204,16 @@ fn explain_error(error: &redis::RedisError) -> String {
     let tls_error = io_error.and_then(|error| error.get_ref()?.downcast_ref::<rustls::Error>());
     let explanation = match error_code(error) {
         ErrorCode::NoAuth => "the node requires a password: use --password or set REDISCLI_AUTH",
-        ErrorCode::WrongPass => "the password is wrong",
+        ErrorCode::WrongPass => "the password is wrong, or the user is disabled",
         ErrorCode::UnknownCommand => "this server is not a Gyre node",
         _ if error.is_timeout() => "the node did not reply in time",
         _ if tls_error == Some(&InvalidMessage::InvalidContentType.into()) => "that port does not use TLS",
+        _ if tls_error == Some(&CertificateError::UnknownIssuer.into()) => {
+            "the node's certificate has an unknown issuer: give the certificate of its CA with --cacert"
+        }
+        _ if tls_error == Some(&rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
+            "the node requires a client certificate: use --cert and --key"
+        }
         // A TLS port replies with an alert record, which is not valid RESP.
         _ if error.kind() == redis::ErrorKind::Parse => {
             "the reply is not RESP: check that this is the client port; if it requires TLS, use --tls"

@@ -133,7 +133,7 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
         if is_repeated {
             assert_rejected(result, "nothing was restored");
         } else {
-            result.unwrap();
+            assert!(result.unwrap().contains("Restored the ACL users"));
         }
         let first_difference = read_sample_data(&mut client)
             .iter()
@@ -281,6 +281,22 @@ fn a_url_other_than_s3_is_rejected() {
         run_gyre(&Cluster::start(1), "backup", Path::new("ftp://host")),
         "must be a directory or s3://",
     );
+}
+
+#[test]
+fn restoring_a_file_points_to_the_import_command() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    assert_rejected(run_gyre(&Cluster::start(1), "restore", file.path()), "gyre import");
+}
+
+#[test]
+fn save_points_to_the_backup_command_if_the_default_user_is_disabled() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    run(&mut client, "ACL SETUSER admin on >secret ~* +@all");
+    assert_eq!(client.run("AUTH admin secret"), Reply::ok());
+    assert_eq!(client.run("ACL SETUSER default off"), Reply::ok());
+    assert!(client.run("SAVE").error().contains("run `gyre backup` instead"));
 }
 
 /// `GYRE BACKUP` without arguments creates a *checkpoint*, a snapshot of the store's files. With a file name

@@ -296,3 +296,51 @@ fn seeds_that_have_all_lost_their_disks_rejoin_the_surviving_nodes() {
         eventually_equals("the key is restored", &Reply::bulk("value"), || client.run(&format!("GET {key}")));
     }
 }
+
+#[test]
+fn both_sides_warn_if_a_node_without_seeds_forms_a_new_cluster_after_losing_its_disk() {
+    let mut cluster = Cluster::start(2);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].lose_disk();
+    cluster.nodes[0].start(&[]);
+    for node in &cluster.nodes {
+        node.wait_for_log("start it with seeds");
+        let log = node.log();
+        assert!(
+            log.lines().any(|line| line.contains("WARN") && line.contains("start it with seeds")),
+            "{log}"
+        );
+    }
+}
+
+#[test]
+fn a_reused_address_identifies_the_current_member() {
+    let mut cluster = Cluster::start_with(2, &["--replication-factor", "1"]);
+    assert_eq!(cluster.client(1).run("GYRE TOPOLOGY LEAVE"), Reply::ok());
+    eventually_within(Duration::from_secs(120), "the node has left", || {
+        if cluster.nodes[1].is_running() { Err("it is running") } else { Ok(()) }
+    });
+    cluster.nodes[1].kill();
+    cluster.nodes[1].lose_disk();
+    cluster.nodes[1].restart();
+    cluster.wait_until_ready();
+    let set_weight = format!("GYRE TOPOLOGY SET {} VNODES 100", cluster.nodes[1].address());
+    assert_eq!(cluster.client(0).run(&set_weight), Reply::ok());
+}
+
+#[test]
+fn waiting_for_a_ring_transition_fails_if_it_cannot_start() {
+    let flags = ["--gossip-interval", "100"];
+    let mut cluster = Cluster::start_with(2, &flags);
+    // No transition can start while half of the owners are down, so the new node stays a joining node.
+    cluster.nodes[1].kill();
+    cluster.add(&flags);
+    cluster.nodes[2].wait_for_log("this node is joining");
+    cluster.nodes[2].kill();
+    cluster.nodes[0].wait_for_log("cannot add node");
+    let output = cluster.nodes[0].run_cli(&["topology", "--wait"]);
+    assert!(
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("cannot add node"),
+        "{output:?}"
+    );
+}

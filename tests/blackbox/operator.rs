@@ -66,6 +66,24 @@ fn an_unusable_directory_is_named_in_the_error() {
 }
 
 #[test]
+fn the_store_of_a_node_is_rejected_as_a_data_directory() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].kill();
+    let ports = [ports::find_free(), ports::find_free()].map(|port| port.to_string());
+    let mut command = node::gyre();
+    command
+        .args(["server", "--port", &ports[0], "--peer-port", &ports[1], "--dir"])
+        .arg(cluster.nodes[0].store_dir());
+    assert!(String::from_utf8(command.output().unwrap().stderr).unwrap().contains("parent directory"));
+}
+
+#[test]
+fn a_port_in_the_host_option_is_rejected_with_advice() {
+    let output = node::gyre().args(["status", "--host", "127.0.0.1:6379"]).output().unwrap();
+    assert!(String::from_utf8(output.stderr).unwrap().contains("with --port"));
+}
+
+#[test]
 fn settings_come_from_the_file_and_flags_and_can_be_changed_at_run_time() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("gyre.toml");

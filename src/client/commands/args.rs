@@ -18,7 +18,7 @@ pub fn parse_switch(argument: &[u8], true_keyword: &str, false_keyword: &str) ->
 /// Parses the name of a consistency level, ignoring case.
 pub fn parse_level(name: &[u8]) -> Result<Consistency, CommandError> {
     parse_text(name).ok_or_else(|| {
-        text_error(format!("ERR unknown consistency level '{}', use LOCAL_ONE, LOCAL_QUORUM, LOCAL_ALL, EACH_QUORUM, ONE, QUORUM or ALL", printable(name)))
+        text_error(format!("ERR unknown consistency level '{}', use LOCAL_ONE, LOCAL_QUORUM, LOCAL_ALL, EACH_QUORUM, ONE, QUORUM or ALL, and optionally SLOPPY or STRICT", printable(name)))
     })
 }
 

@@ -54,9 +54,9 @@ impl Repository for Directory {
 
     fn begin(&mut self) -> Result<(), BackupError> {
         let (root, partial_dir) = (&self.root, self.partial_dir());
-        let created =
-            if root.is_file() { Err(io::ErrorKind::NotADirectory.into()) } else { fs::create_dir_all(root) };
-        let lock = created.and_then(|()| File::create(root.join(".lock"))).map_err(file_error(root))?;
+        let lock = fs::create_dir_all(root)
+            .and_then(|()| File::create(root.join(".lock")))
+            .map_err(file_error(root))?;
         match lock.try_lock() {
             Ok(()) => self.lock = Some(lock),
             Err(TryLockError::WouldBlock) => return Err(BackupError::BackupInProgress { dir: root.clone() }),

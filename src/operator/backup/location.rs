@@ -54,6 +54,7 @@ impl Location<'_> {
             Some((scheme, path)) if scheme != "s3" || path.is_empty() || path.starts_with('/') => {
                 Err(BackupError::BadUrl { url: self.text.into() })
             }
+            None if dir.is_file() => Err(BackupError::NotADirectory { path: self.text.into() }),
             None if key.is_none() && !dir.join(MANIFESTS).is_dir() => Ok(Box::new(Directory::new(dir))),
             None if Directory::new(dir).list().is_ok_and(|backups| !backups.is_empty()) => {
                 Err(BackupError::NotEncrypted)

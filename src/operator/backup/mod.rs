@@ -47,6 +47,14 @@ pub enum BackupError {
     NoBackup { location: String },
     #[error("{url}: the location must be a directory or s3://BUCKET/PREFIX")]
     BadUrl { url: String },
+    #[error(
+        "{path} is a file, but a backup is a directory. For an RDB or append-only file, use `gyre import` or `gyre export`"
+    )]
+    NotADirectory { path: String },
+    #[error(
+        "SAVE and BGSAVE need the plaintext port, and the user default with requirepass; run `gyre backup` instead"
+    )]
+    SaveUnavailable,
     #[error("a backup of the cluster could fill this node's disk; set backup-location")]
     NoSpace,
     #[error(

@@ -102,7 +102,13 @@ fn merge(
     if let Some(restore_users_command) = restore_users_command {
         let mut sink = Sink::open(target, false)?;
         sink.queue_command(0, b"ACL users", &restore_users_command)?;
-        summary.add(sink.drain()?);
+        let users_summary = sink.drain()?;
+        if users_summary.keys_written > 0 {
+            println!(
+                "Restored the ACL users. If the backup has disabled the user default, log in with --user from now on."
+            );
+        }
+        summary.add(users_summary);
     }
     summary.check_no_failures()?;
     if summary.keys_written == 0 {

@@ -5,12 +5,13 @@ use std::io::{self, Read};
 use std::num::NonZeroUsize;
 use std::time::Instant;
 
+use gyre_commands::error::ErrorCode;
 use indicatif::HumanBytes;
 
 use super::cut::{NodeSession, create_checkpoints};
 use super::location::Location;
 use super::{BackupError, PROGRESS_TEMPLATE, in_parallel};
-use crate::operator::status::{NodeClient, progress_bar};
+use crate::operator::status::{CliError, NodeClient, progress_bar};
 
 /// The options of `gyre backup`.
 #[derive(Clone, Copy)]
@@ -118,6 +119,9 @@ impl Read for Download<'_> {
 /// Takes the backup for `SAVE` or `BGSAVE` on `node`, as a client of the plaintext port with the user `default`.
 pub fn take_for_save(node: &crate::worker::node::Node) -> Result<(), BackupError> {
     let (config, address) = (node.config.load_full(), node.local_member().client_addr);
+    if config.port == 0 {
+        return Err(BackupError::SaveUnavailable);
+    }
     let password = (!config.requirepass.is_empty()).then(|| config.requirepass.expose().to_string());
     let client = NodeClient { host: address.host, port: address.port, user: None, password, tls: None };
     let (text, keep_count, bytes_max) = match config.backup_location.as_str() {
@@ -132,7 +136,13 @@ pub fn take_for_save(node: &crate::worker::node::Node) -> Result<(), BackupError
         &client,
         Location { text: &text, encryption_key_file: None },
         TakeOptions { keep_count, is_full: false, bytes_max },
-    )?;
+    )
+    .map_err(|error| match error {
+        BackupError::Node(CliError::Node { code: ErrorCode::NoAuth | ErrorCode::WrongPass, .. }) => {
+            BackupError::SaveUnavailable
+        }
+        error => error,
+    })?;
     tracing::info!(report, "took a backup");
     Ok(())
 }

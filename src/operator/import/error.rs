@@ -40,7 +40,7 @@ pub enum ImportError {
     UnsupportedSwapDb { file: PathBuf },
     /// The source is a malformed URL.
     #[error(
-        "the URL must have the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS)"
+        "the URL must have the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS). Percent-encode special characters in the password, such as @ as %40"
     )]
     BadUrl,
     /// The source is neither a URL nor an existing file.

@@ -12,7 +12,7 @@ use super::{CliError, NodeClient, field, list_field, print, progress_bar, table}
 /// Interval at which the node is polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// [`wait_for_transition`] returns once this many consecutive polls have found no ring transition in
-/// progress. Together, these polls take five seconds. One poll is not enough, because the queried node may
+/// progress, and no change in the reason for that. Together, these polls take five seconds. One poll is not enough, because the queried node may
 /// not yet know of a new node that has just started and is about to join.
 const IDLE_POLLS_UNTIL_DONE: u32 = 10;
 
@@ -56,24 +56,31 @@ pub fn cancel(target: &NodeClient, output: OutputOptions) -> Result<(), CliError
     Ok(())
 }
 
+/// Waits until no ring transition is in progress. Fails if a requested transition cannot start.
 fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     let bar = progress_bar(100, "{bar:30} {percent:>3} %  {elapsed}, {eta} left  {msg}");
-    let mut idle_polls = 0;
+    let (mut idle_polls, mut last_reason) = (0, None);
     while idle_polls < IDLE_POLLS_UNTIL_DONE {
         thread::sleep(POLL_INTERVAL);
         let status = target.query_json(&["GYRE", "TOPOLOGY"])?;
         let is_busy =
             ["changing", "restoring"].iter().any(|name| status.get(name) == Some(&Json::Bool(true)));
-        idle_polls = if is_busy { 0 } else { idle_polls + 1 };
-        bar.set_position(lowest_progress_percent(&status));
-        bar.set_message(match status.get("waiting").and_then(Json::as_str) {
-            Some(waiting) => format!("{}; {waiting}", step_text(&status)),
+        let reason = status.get("waiting").and_then(Json::as_str).map(str::to_string);
+        idle_polls = if is_busy || reason != last_reason { 0 } else { idle_polls + 1 };
+        let message = match &reason {
+            Some(reason) => format!("{}; {reason}", step_text(&status)),
             None if is_busy => step_text(&status),
             None => "checking that no further change is pending".into(),
-        });
+        };
+        if bar.is_hidden() && is_busy && reason.is_some() && reason != last_reason {
+            eprintln!("{message}");
+        }
+        bar.set_position(lowest_progress_percent(&status));
+        bar.set_message(message);
+        last_reason = reason;
     }
     bar.finish_and_clear();
-    Ok(())
+    last_reason.map_or(Ok(()), |reason| Err(CliError::TransitionBlocked { reason }))
 }
 
 /// The progress of the data transfer, in percent, on the node that is furthest behind.

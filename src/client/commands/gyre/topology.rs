@@ -184,17 +184,21 @@ fn update_topology(
 }
 
 /// Finds the member whose client or peer address is `name`, or whose ID begins with `name`. An ID prefix must
-/// have at least four digits.
+/// have at least four digits. A current member takes precedence over former members, whose address it may reuse.
 fn find_member<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
     let name = String::from_utf8_lossy(name);
     let matches_name = |member: &&Member| {
         let matches_id = name.len() >= 4 && member.id.to_string().starts_with(&*name);
         matches_id || [&member.client_addr, &member.peer_addr].iter().any(|addr| addr.to_string() == name)
     };
-    let mut matching_members = topology.members.values().filter(matches_name);
+    let mut matching_members = topology.current_members().filter(matches_name);
     match (matching_members.next(), matching_members.next()) {
         (Some(member), None) => Ok(member),
-        (None, _) => Err(format!("no node has the ID or address {name}")),
+        (None, _) => topology
+            .members
+            .values()
+            .find(matches_name)
+            .ok_or_else(|| format!("no node has the ID or address {name}")),
         (Some(first), Some(second)) => Err(format!(
             "several nodes match {name}, including {} and {}: specify a node ID",
             first.id, second.id
