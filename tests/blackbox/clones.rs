@@ -278,3 +278,23 @@ fn nodes_find_each_other_through_their_seeds_after_all_addresses_change() {
         assert_eq!(mismatches(client, "kept"), []);
     }
 }
+
+#[test]
+fn nodes_find_each_other_after_taking_over_each_others_addresses() {
+    let mut cluster = Cluster::start(5);
+    write_keys(&mut cluster.client(0), "kept");
+    let seeds = seeds(&cluster.nodes[..2]);
+    let mut ports = Vec::from_iter(cluster.nodes.iter().map(|node| (node.port, node.peer_port)));
+    ports.rotate_left(1);
+    for (node, ports) in cluster.nodes.iter_mut().zip(ports) {
+        node.terminate();
+        (node.port, node.peer_port) = ports;
+    }
+    for node in &mut cluster.nodes {
+        node.start(&["--seeds", &seeds]);
+    }
+    cluster.wait_until_ready();
+    for client in &mut cluster.clients() {
+        assert_eq!(mismatches(client, "kept"), []);
+    }
+}

@@ -78,7 +78,10 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
             match connect_and_serve(&worker, &address, &target).await {
                 Ok(()) => (retry_delay, last_error) = (RETRY_DELAY_MIN, String::new()),
                 Err(ConnectError::AlreadyConnected(id)) => seed_node = Some(id),
-                Err(ConnectError::Handshake(HandshakeError::SelfConnection)) => {
+                // A member is dialed again instead: this node has taken over its address, and will learn its new one.
+                Err(ConnectError::Handshake(HandshakeError::SelfConnection))
+                    if !matches!(target, DialTarget::Member(_)) =>
+                {
                     report_seed_event(SeedEvent::IsSelf);
                     return;
                 }
@@ -165,8 +168,14 @@ async fn connect_and_serve(
     target: &DialTarget,
 ) -> Result<(), ConnectError> {
     let mut stream = open_stream(worker, address).await?;
-    let may_be_redundant = matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped();
-    let is_redundant = |id| may_be_redundant && worker.is_connected(id);
+    let is_bootstrapped = worker.node().is_bootstrapped();
+    let is_redundant = |id| match *target {
+        DialTarget::Seed(_) => is_bootstrapped && worker.is_connected(id),
+        // Another member has taken over the address. Serving that member here would keep this task from dialing
+        // its own target. A node that is not a member may be the target with an empty disk, and needs the link.
+        DialTarget::Member(member) => id != member && worker.dialed_members.borrow().contains(&id),
+        DialTarget::Discovered(..) => false,
+    };
     let (peer, leftover_bytes) = handshake::outbound(&mut stream, worker, &is_redundant).await?;
     let id = peer.identity.node;
     if is_redundant(id) {

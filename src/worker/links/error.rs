@@ -25,7 +25,7 @@ pub enum ConnectError {
         "the peer is a second process with the ID of a live node, and must shut down: its data directory is a copy of that node's"
     )]
     DuplicateProcess,
-    /// A link to the node with this ID already exists, so the new connection is redundant.
+    /// Another task maintains the link to the node with this ID, so the new connection is redundant.
     #[error("already connected to node {0}")]
     AlreadyConnected(NodeId),
     /// A peer has seen an incarnation number of this node that is not recorded in this node's data directory.
