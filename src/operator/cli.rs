@@ -419,7 +419,7 @@ fn output_options(matches: &ArgMatches) -> status::topology::OutputOptions {
 /// A subcommand that starts or shows a ring transition.
 fn transition_command(name: &'static str, about: &'static str) -> Command {
     query_command(name, about).arg(flag("wait").help(
-        "Wait until rebalancing has completed, and fail if it cannot start. When run in a terminal, commands that \
+        "Wait until rebalancing has completed, and fail if it is canceled or blocked. When run in a terminal, commands that \
          change the ring wait even without this flag",
     ))
 }
@@ -429,13 +429,15 @@ fn query_command(name: &'static str, about: &'static str) -> Command {
     client_command(name, about).arg(flag("json").help("Print JSON"))
 }
 
-/// Rejects `HOST:PORT`, which would otherwise fail as an unknown host name. An IPv6 address has several colons.
+/// Parses a host name or an IP address, which may be in brackets. Rejects a URL or a port, which would otherwise
+/// fail as an unknown host name.
 fn host_without_port(text: &str) -> Result<String, &'static str> {
-    if text.matches(':').count() == 1 {
-        Err("give the port separately, with --port")
-    } else {
-        Ok(text.into())
+    let host = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    // An IPv6 address has several colons.
+    if host.matches(':').count() == 1 || host.contains(['[', '/']) {
+        return Err("give only the host name or the IP address, and the port with --port");
     }
+    Ok(host.into())
 }
 
 /// A subcommand that connects to a node.

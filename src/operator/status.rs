@@ -98,6 +98,9 @@ pub enum CliError {
     /// A ring transition has been requested, but needs an operator before it can start.
     #[error("the ring transition cannot start: {reason}")]
     TransitionBlocked { reason: String },
+    /// The join or the departure of the node at `address` was canceled. `state` is the node's state afterward.
+    #[error("the ring transition was canceled: the state of {address} is {state}")]
+    TransitionCanceled { address: String, state: String },
     /// A node did not complete `GYRE COMPACT`.
     #[error("{host}:{port}: the compaction has failed: {reason}")]
     CompactionFailed { host: String, port: u16, reason: String },
@@ -213,6 +216,15 @@ fn explain_error(error: &redis::RedisError) -> String {
         }
         _ if tls_error == Some(&rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
             "the node requires a client certificate: use --cert and --key"
+        }
+        _ if matches!(
+            tls_error,
+            Some(rustls::Error::AlertReceived(
+                AlertDescription::UnknownCA | AlertDescription::CertificateUnknown
+            ))
+        ) =>
+        {
+            "the node has rejected the client certificate: check that the node's CA has issued --cert"
         }
         // A TLS port replies with an alert record, which is not valid RESP.
         _ if error.kind() == redis::ErrorKind::Parse => {

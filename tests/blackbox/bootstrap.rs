@@ -1,6 +1,8 @@
 //! Cluster bootstrap: the cases in which nodes form a cluster, and those in which they must not form or join
 //! one.
 
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 use std::time::Duration;
 
 use crate::support::cluster::seeds;
@@ -343,4 +345,20 @@ fn waiting_for_a_ring_transition_fails_if_it_cannot_start() {
         !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("cannot add node"),
         "{output:?}"
     );
+}
+
+#[test]
+fn waiting_for_a_decommission_fails_if_it_is_canceled() {
+    let mut cluster = Cluster::start_with(3, &["--replication-factor", "1"]);
+    // Without a majority the decommission stays pending, and the command prints why.
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    cluster.wait_until_marked_down(&[1, 2]);
+    let mut command = node::gyre();
+    command.args(["decommission", "--wait", "--port", &cluster.nodes[0].port.to_string()]);
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.next().unwrap().contains("not started yet"));
+    assert_eq!(cluster.client(0).run("GYRE TOPOLOGY CANCEL"), Reply::ok());
+    assert!(lines.any(|line| line.contains("was canceled")));
+    assert!(!child.wait().unwrap().success());
 }

@@ -79,8 +79,10 @@ fn the_store_of_a_node_is_rejected_as_a_data_directory() {
 
 #[test]
 fn a_port_in_the_host_option_is_rejected_with_advice() {
-    let output = node::gyre().args(["status", "--host", "127.0.0.1:6379"]).output().unwrap();
-    assert!(String::from_utf8(output.stderr).unwrap().contains("with --port"));
+    for host in ["127.0.0.1:6379", "[::1]:6379", "redis://127.0.0.1:6379"] {
+        let output = node::gyre().args(["status", "--host", host]).output().unwrap();
+        assert!(String::from_utf8(output.stderr).unwrap().contains("with --port"), "{host}");
+    }
 }
 
 #[test]

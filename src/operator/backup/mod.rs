@@ -52,7 +52,7 @@ pub enum BackupError {
     )]
     NotADirectory { path: String },
     #[error(
-        "SAVE and BGSAVE need the plaintext port, and the user default with requirepass; run `gyre backup` instead"
+        "SAVE and BGSAVE cannot log in to the plaintext port of every node as the user default with requirepass; run `gyre backup` instead"
     )]
     SaveUnavailable,
     #[error("a backup of the cluster could fill this node's disk; set backup-location")]

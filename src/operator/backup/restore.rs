@@ -105,7 +105,7 @@ fn merge(
         let users_summary = sink.drain()?;
         if users_summary.keys_written > 0 {
             println!(
-                "Restored the ACL users. If the backup has disabled the user default, log in with --user from now on."
+                "Restored the ACL users. The user default now also has the passwords and rules from the backup."
             );
         }
         summary.add(users_summary);

@@ -1,5 +1,6 @@
 //! `gyre topology`, `gyre decommission` and `gyre remove`: request ring transitions and show their progress.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::thread;
 use std::time::Duration;
@@ -47,7 +48,10 @@ pub fn request_change(target: &NodeClient, args: &[&str], output: OutputOptions)
 /// Cancels the pending ring transitions, and reports whether there were any.
 pub fn cancel(target: &NodeClient, output: OutputOptions) -> Result<(), CliError> {
     let was_pending = has_pending_change(&target.query_json(&["GYRE", "TOPOLOGY"])?);
-    request_change(target, &["CANCEL"], output)?;
+    match request_change(target, &["CANCEL"], output) {
+        Err(CliError::TransitionCanceled { .. }) => {}
+        result => result?,
+    }
     if was_pending {
         eprintln!("The pending changes were canceled.");
     } else {
@@ -56,13 +60,22 @@ pub fn cancel(target: &NodeClient, output: OutputOptions) -> Result<(), CliError
     Ok(())
 }
 
-/// Waits until no ring transition is in progress. Fails if a requested transition cannot start.
+/// Waits until no ring transition is in progress. Fails if a requested transition cannot start, or if the join or the
+/// departure of a node is canceled.
 fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     let bar = progress_bar(100, "{bar:30} {percent:>3} %  {elapsed}, {eta} left  {msg}");
     let (mut idle_polls, mut last_reason) = (0, None);
+    let mut node_states = BTreeMap::new();
     while idle_polls < IDLE_POLLS_UNTIL_DONE {
-        thread::sleep(POLL_INTERVAL);
         let status = target.query_json(&["GYRE", "TOPOLOGY"])?;
+        for node in list_field(&status, "nodes") {
+            let state = field(node, "state");
+            let first_state: &String = node_states.entry(field(node, "id")).or_insert_with(|| state.clone());
+            if matches!((first_state.as_str(), state.as_str()), ("leaving", "active") | ("joining", "left")) {
+                bar.finish_and_clear();
+                return Err(CliError::TransitionCanceled { address: field(node, "address"), state });
+            }
+        }
         let is_busy =
             ["changing", "restoring"].iter().any(|name| status.get(name) == Some(&Json::Bool(true)));
         let reason = status.get("waiting").and_then(Json::as_str).map(str::to_string);
@@ -78,6 +91,7 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
         bar.set_position(lowest_progress_percent(&status));
         bar.set_message(message);
         last_reason = reason;
+        thread::sleep(POLL_INTERVAL);
     }
     bar.finish_and_clear();
     last_reason.map_or(Ok(()), |reason| Err(CliError::TransitionBlocked { reason }))
