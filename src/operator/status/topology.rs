@@ -13,8 +13,8 @@ use super::{CliError, NodeClient, field, list_field, print, progress_bar, table}
 /// Interval at which the node is polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// [`wait_for_transition`] returns once this many consecutive polls have found no ring transition in
-/// progress, and no change in the reason for that. Together, these polls take five seconds. One poll is not enough, because the queried node may
-/// not yet know of a new node that has just started and is about to join.
+/// progress, and the same reason for waiting, if any. Together, these polls take five seconds. One poll is
+/// not enough, because the queried node may not yet know of a new node that is about to join.
 const IDLE_POLLS_UNTIL_DONE: u32 = 10;
 
 /// Output options.
